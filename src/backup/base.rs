@@ -183,11 +183,14 @@ pub async fn take(
         return Err(Error::Removed { pack: pack::name(&gone.id) });
     }
     let doubts = std::mem::take(&mut *run.doubts.lock().unwrap_or_else(PoisonError::into_inner));
+    // What was known of every file is not kept beside the new list.
+    let id = run.id.clone();
+    drop((run, there));
     // What the log has is written whole when it is replayed.
     let repaired = |lsn: Lsn| begun.start <= lsn && lsn <= ended.stop;
     let damaged = doubts.into_iter().filter(|(_, lsn)| !repaired(*lsn)).map(|(page, _)| page);
     let summary = Summary {
-        id: run.id.clone(),
+        id: id.clone(),
         label: job.label.clone(),
         system: server.system,
         version: server.version,
@@ -200,7 +203,7 @@ pub async fn take(
         ended: ended.at,
         next_xid: ended.next_xid,
         data_bytes: entries.iter().map(Entry::bytes).sum(),
-        new_bytes: packs.iter().filter(|p| p.id.starts_with(&run.id)).map(|p| p.bytes).sum(),
+        new_bytes: packs.iter().filter(|p| p.id.starts_with(&id)).map(|p| p.bytes).sum(),
         damaged: damaged.collect(),
     };
     let list = List { label: ended.label, mode, tablespaces, packs, entries };

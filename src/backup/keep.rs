@@ -9,13 +9,16 @@
 //!   due    whether something is due, and whose turn it is
 //!   take   a base backup now
 //!   tidy   what is needed no more
+//!   heal   what only one site has
 //! ```
 
 pub mod due;
+mod heal;
 mod judge;
 mod take;
 mod tidy;
 
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -31,11 +34,13 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tracing::{debug, info, warn};
 
+use self::heal::Healer;
 use self::judge::Survey;
 pub use self::take::{Work, log_arrives, take};
 use self::tidy::Tidier;
 use crate::log::{self, Mark, Reach, Shipper, Source, now};
-use crate::{Error, Keys, Owner, Seal, Sites};
+use crate::retention::{self, Rules};
+use crate::{Error, Keys, Owner, Seal, Sites, trial};
 
 /// The log that was flushed is sent so often.
 const TICK: Duration = Duration::from_secs(1);
@@ -45,8 +50,9 @@ const LOOK: Duration = Duration::from_secs(10);
 const CONFIRM: Duration = Duration::from_secs(30);
 /// How often is looked whether something is due. Lists cost money in a cloud.
 const JUDGE: Duration = Duration::from_secs(600);
-/// The same while something is.
+/// The same while something is, and once that has lasted for long: a first backup may take hours.
 const JUDGE_FIRST: Duration = Duration::from_secs(5);
+const JUDGE_LATER: Duration = Duration::from_secs(60);
 /// Longest wait for PostgreSQL.
 const ANSWER: Duration = Duration::from_secs(5);
 /// The agent is told at least so often how far the log has got: while nobody writes that is all the news.
@@ -160,6 +166,41 @@ impl Place {
     pub async fn reach_of(&self, timeline: Timeline) -> Result<Option<Reach>, Error> {
         Reach::of(&self.sites, &self.seal, timeline).await
     }
+
+    /// All that can be reached on the way to this timeline or to the newest, also before gaps: the newest first.
+    ///
+    /// # Errors
+    /// Not every site answers.
+    pub async fn reaches(&self, timeline: Option<Timeline>) -> Result<Vec<Reach>, Error> {
+        let timelines = match timeline {
+            Some(timeline) => [timeline].into(),
+            None => log::timelines(&self.sites).await?,
+        };
+        for timeline in timelines.into_iter().rev() {
+            let all = Reach::all(&self.sites, &self.seal, timeline).await?;
+            if !all.is_empty() {
+                return Ok(all);
+            }
+        }
+        Ok(Vec::new())
+    }
+
+    /// Backups that a restore does better without: their last trial has failed, or they are about to be removed. What is
+    /// not known of that is no reason not to restore.
+    pub async fn doubted(&self) -> BTreeSet<String> {
+        let trials = trial::read(&self.sites, &self.seal).await.unwrap_or_default();
+        let marks =
+            retention::marked(&self.sites.available(), &self.seal).await.unwrap_or_default();
+        let marked = marks.keys().filter_map(|name| name.strip_prefix("backup/"));
+        marked.map(str::to_owned).chain(trial::failed(&trials)).collect()
+    }
+
+    #[cfg(test)]
+    async fn in_directory(dir: &std::path::Path) -> Self {
+        let sites = Sites::directory(dir).unwrap();
+        let keys = Keys::open(&sites, &[b"secret"]).await.unwrap();
+        Self { seal: keys.seal(), sites, keys }
+    }
 }
 
 /// What the server says of itself.
@@ -267,8 +308,8 @@ impl Keeper {
         let mut shipper: Option<(Timeline, Shipper)> = None;
         let (mut looked, mut judged) = (None::<Instant>, None::<Instant>);
         let (mut confirming, mut surveying) = (JoinSet::new(), JoinSet::new());
-        let (mut catching_up, mut refused) = (JoinSet::new(), None::<Error>);
-        let mut tidier: Option<Tidier> = None;
+        let (mut healer, mut calm) = (Healer::begin(patient.clone()), Instant::now());
+        let mut tidier: Option<(Timeline, Tidier)> = None;
         info!(
             cluster = self.member.cluster,
             member = self.member.name,
@@ -307,8 +348,14 @@ impl Keeper {
                         (self.note.coverage.from, judged, surveying) = (None, None, JoinSet::new());
                     }
                 }
-                if tidier.is_none() {
-                    tidier = Some(Tidier::begin(patient.clone(), self.plan.window));
+                if tidier.as_ref().is_none_or(|(of, _)| *of != timeline) {
+                    let rules = Rules {
+                        window_ms: u64::try_from(self.plan.window.as_millis()).unwrap_or(u64::MAX),
+                        current: Some(timeline),
+                        segment_bytes: Some(segment_bytes),
+                        ..Rules::default()
+                    };
+                    tidier = Some((timeline, Tidier::begin(patient.clone(), rules)));
                 }
             } else {
                 (shipper, tidier) = (None, None);
@@ -323,7 +370,11 @@ impl Keeper {
                     }
                 }
             }
-            let pause = if self.hurries { JUDGE_FIRST } else { JUDGE };
+            if !self.hurries {
+                calm = Instant::now();
+            }
+            let soon = (calm.elapsed() / 60).clamp(JUDGE_FIRST, JUDGE_LATER);
+            let pause = if self.hurries { soon } else { JUDGE };
             let ended = self.backup.as_ref().is_some_and(JoinHandle::is_finished)
                 || self.trial.as_ref().is_some_and(JoinHandle::is_finished);
             if surveying.is_empty() && (ended || judged.is_none_or(|at| at.elapsed() > pause)) {
@@ -332,17 +383,8 @@ impl Keeper {
                     surveying.spawn(Survey::of(self.member.clone(), place.clone()));
                 }
             }
-            // Beside the log, which does not wait for what a site has missed in hours.
-            if let Some(done) = catching_up.try_join_next() {
-                refused = done.ok().and_then(Result::err);
-            }
-            if catching_up.is_empty() {
-                let sites = patient.sites.clone();
-                catching_up.spawn(async move { sites.catch_up().await });
-            }
-            if let Some(error) = &refused {
-                self.say(&error.to_string());
-            }
+            healer.leads(sight.leads.is_some());
+            healer.problems().iter().for_each(|problem| self.say(problem));
             self.note.coverage.sites_away = 0;
             for site in place.sites.health() {
                 if let Some(why) = site.why {

@@ -9,19 +9,22 @@
 //!   piece   names, and which pieces have the log from one position to another
 //!   ship    from the primary's pg_wal to the sites
 //!   fill    what the primary lacked, from the other members
+//!   reach   how far the sites have it, and where it has gaps
 //!   gather  back into segments, as a recovery asks for them
 //! ```
 
 mod fill;
 mod gather;
 mod piece;
+mod reach;
 mod ship;
 #[cfg(test)]
 mod simulation;
 
 pub use fill::{Mark, fill};
-pub use gather::{Gatherer, Reach};
+pub use gather::Gatherer;
 pub use piece::{FOLDER_BYTES, Piece, SLICE_BYTES};
+pub use reach::Reach;
 pub use ship::{Gap, Shipper, Source, now};
 
 use std::collections::BTreeSet;
@@ -309,10 +312,39 @@ mod tests {
         write(&new, 2, 2, 5 * MIB, 6 * MIB);
         std::fs::write(new.join("00000002.history"), "1\t0/500100\tx\n").unwrap();
         assert_eq!(shipper(&sites, &new, 2, 6 * MIB).await.gaps().len(), 1);
+        let all = Reach::all(&sites, &Seal::new(&[7; 32]), Timeline(2)).await.unwrap();
+        let all: Vec<_> = all.iter().map(|r| (r.timeline().0, r.from.0, r.cut())).collect();
+        assert_eq!(all, [(2, 5 * MIB, None), (1, 2 * MIB, Some(Lsn(3 * MIB + 1000)))]);
         let gatherer =
             Gatherer::new(sites, Seal::new(&[7; 32]), Timeline(2), MIB, dir.path().join("spool"));
-        let error = gatherer.await.unwrap().get(&name(3)).await.unwrap_err().to_string();
+        let mut gatherer = gatherer.await.unwrap();
+        let error = gatherer.get(&name(3)).await.unwrap_err().to_string();
         assert!(error.contains("no log from 0/3003E8 to 0/500000"), "{error}");
+        // Whoever knows of the gap gets all that is before it, and nothing behind it.
+        let mut gatherer = gatherer.cut_at(Some(Lsn(3 * MIB + 1000)));
+        let log = std::fs::read(gatherer.get(&name(3)).await.unwrap().unwrap()).unwrap();
+        assert!(is_by(&log[..1000], 1, 3 * MIB));
+        let behind = Segment { timeline: Timeline(2), number: 5 }.file_name(MIB);
+        assert_eq!(gatherer.get(&behind).await.unwrap(), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_quiet_cluster_has_few_pieces() {
+        let (dir, mut shipper, mut gatherer) = under_way().await;
+        let sites = Sites::directory(&dir.path().join("site")).unwrap();
+        let (mut end, mut seen) = (3 * MIB + 1000, BTreeSet::new());
+        for _ in 0..200 {
+            end += 100;
+            shipper.ship(Lsn(end)).await.unwrap();
+            let all = pieces(&sites, piece::LOG).await.unwrap();
+            assert!(all.len() < 12, "{all:?}");
+            seen.extend(all);
+        }
+        // The large one at the beginning is not sent again and again.
+        let sent: u64 = seen.iter().map(Piece::bytes).sum();
+        assert!(sent < MIB + 1000 + 10 * 200 * 100, "{sent}");
+        let log = std::fs::read(gatherer.get(&name(3)).await.unwrap().unwrap()).unwrap();
+        assert!(is_by(&log[..21_000], 1, 3 * MIB));
     }
 
     #[tokio::test]

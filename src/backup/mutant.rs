@@ -27,6 +27,8 @@ pub(crate) enum Mutant {
     DivergedLeads,
     /// Only the timeline with the highest number is kept.
     NewestTimelineAlone,
+    /// The log is kept from where it is needed, and not from the beginning of that segment.
+    SegmentCut,
     /// The backup that was verified last goes like any other.
     VerifiedGoes,
     /// A place that never changed its owner is everybody's.

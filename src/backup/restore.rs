@@ -5,12 +5,14 @@
 //!
 //! ```text
 //!   place     what a restore may write to, and what it makes of it
-//!   fill      threads that fetch what is not there
+//!   fill      threads that write what is not there
+//!   fetch     the frames that they need, by few requests
 //!   recovery  how far PostgreSQL is to replay the log then
 //!   choice    which backup serves, and what can be reached
 //! ```
 
 mod choice;
+mod fetch;
 mod fill;
 mod place;
 mod recovery;
@@ -23,7 +25,7 @@ use std::sync::atomic::Ordering;
 
 use quorate_postgres::os_user::OsUser;
 
-pub use self::choice::{Choice, Refusal, choose};
+pub use self::choice::{Choice, Refusal, Window, choose, find, windows};
 pub use self::place::{is_unfinished, running, server_in};
 pub use self::recovery::{Recovery, Target, Then};
 use crate::base::manifest::{Manifest, Summary};
@@ -124,14 +126,14 @@ pub async fn restore(
     let manifest = Manifest::read(sites, seal, &job.backup).await?;
     let manifest = Arc::new(manifest.ok_or_else(|| Error::Absent(job.backup.clone()))?);
     progress.total.store(manifest.summary.data_bytes, Ordering::Relaxed);
-    let (whole, order) = (Arc::clone(&manifest), job.clone());
-    let begin = move || place::begin(&order, &whole);
+    let (whole, order, steps) = (Arc::clone(&manifest), job.clone(), Arc::clone(progress));
+    let begin = move || place::begin(&order, &whole, &steps);
     let (user, data) = (job.user.clone(), job.data.clone());
     let place = tokio::task::spawn_blocking(move || acting(user.as_ref(), &data, begin));
     let place = Arc::new(place.await.map_err(|_| Error::Stopped)??);
     fill::fill(job, &place, &manifest, sites, seal, progress).await?;
-    let (whole, order) = (Arc::clone(&manifest), job.clone());
-    let end = move || place::end(&order, &whole, &place);
+    let (whole, order, steps) = (Arc::clone(&manifest), job.clone(), Arc::clone(progress));
+    let end = move || place::end(&order, &whole, &place, &steps);
     let (user, data) = (job.user.clone(), job.data.clone());
     let end = tokio::task::spawn_blocking(move || acting(user.as_ref(), &data, end));
     end.await.map_err(|_| Error::Stopped)??;

@@ -1,6 +1,6 @@
 //! Which backups and which log are still needed. Pure, but for `tidy`, which removes the rest.
 //!
-//! Decided by time and by lineage, never by the order of names: the number of a timeline says nothing about its age.
+//! Decided by time and by lineage, never by the order of names: an older timeline may lead to a moment that the newest has not.
 //! Everything is kept that takes the cluster back to some moment of the window, on each timeline that was in use then.
 //! What is needed no more is marked first, and removed a day later, if nothing has changed until then.
 
@@ -11,7 +11,10 @@ use std::ops::Range;
 
 use quorate_domain::types::{Lsn, Timeline, WallMillis};
 
-pub use self::tidy::{Tidied, tidy};
+#[cfg(test)]
+pub(crate) use self::tidy::tests as tests_of_days;
+pub use self::tidy::{Tidied, marked, tidy};
+use crate::log::FOLDER_BYTES;
 use crate::mutant::{Mutant, without};
 
 /// How long something stays after it was found to be needed no more.
@@ -50,6 +53,10 @@ pub struct Rules {
     pub pinned: BTreeSet<String>,
     /// The backup that was restored and tried last.
     pub verified: Option<String>,
+    /// The timeline that is being written.
+    pub current: Option<Timeline>,
+    /// Bytes of a segment, if not the most that there can be.
+    pub segment_bytes: Option<u64>,
 }
 
 /// What has to stay.
@@ -117,14 +124,18 @@ pub fn needed(backups: &[Backup], lineage: &Lineage, rules: &Rules, now: WallMil
     let mut needed = Needed::default();
     let opens = WallMillis(now.0.saturating_sub(rules.window_ms));
 
-    // Each timeline that was in use in the window: none of its descendants had a backup before.
+    // Each timeline that was in use in the window: no later one had a backup before.
     let left = |timeline: Timeline| {
         if without(Mutant::NewestTimelineAlone) {
             return lineage.keys().last() != Some(&timeline);
         }
-        let before = backups.iter().filter(|backup| backup.began <= opens);
-        let mut ancestors = before.filter_map(|backup| lineage.get(&backup.start.0)).flatten();
-        ancestors.any(|(ancestor, _)| *ancestor == timeline)
+        let mut before = backups.iter().filter(|b| b.began <= opens).map(|b| b.start.0);
+        before.any(|other| {
+            let mut ancestors = lineage.get(&other).into_iter().flatten();
+            // One that a restore in place has given up has no descendant. Epochs grow, up to the current one.
+            ancestors.any(|(ancestor, _)| *ancestor == timeline)
+                || rules.current.is_some_and(|current| timeline < other && other <= current)
+        })
     };
     let known = lineage.keys().copied().chain(backups.iter().flat_map(|b| [b.start.0, b.stop.0]));
     for timeline in known.collect::<BTreeSet<_>>().into_iter().filter(|timeline| !left(*timeline)) {
@@ -164,6 +175,11 @@ pub fn needed(backups: &[Backup], lineage: &Lineage, rules: &Rules, now: WallMil
     for backup in backups.iter().filter(stays) {
         needed.backups.insert(backup.id.clone());
         needed.add(&path(lineage, backup.stop.0), backup.start, Some(backup.stop));
+    }
+    // A recovery reads a segment from its first byte on, wherever a backup or a timeline begins in it.
+    let segment = rules.segment_bytes.unwrap_or(FOLDER_BYTES);
+    for part in needed.log.values_mut().flatten().filter(|_| !without(Mutant::SegmentCut)) {
+        part.start.0 -= part.start.0 % segment;
     }
     needed
 }

@@ -24,6 +24,7 @@ struct Life {
 }
 
 const TICK_MS: u64 = 1000;
+const SEGMENT: u64 = 32 << 20;
 
 fn live(events: &[(u8, u8)]) -> Life {
     let mut life = Life::default();
@@ -33,7 +34,7 @@ fn live(events: &[(u8, u8)]) -> Life {
         let at = (tick as u64 + 1) * TICK_MS;
         let (began, from) = (WallMillis(at), lsn);
         // More than what stays behind a backup without being asked for.
-        lsn.0 += (u64::from(*size) + 1) * BEHIND;
+        lsn.0 += (u64::from(*size) + 1) * (BEHIND + 8192);
         match event % 8 {
             // A backup, sometimes a bad one.
             0..=2 => life.backups.push(Backup {
@@ -82,7 +83,7 @@ fn reaches(
             return false;
         }
         let begin = if first { backup.start.1 } else { own };
-        if begin < end && !log(timeline, begin..end) {
+        if begin < end && !log(timeline, Lsn(begin.0 - begin.0 % SEGMENT)..end) {
             return false;
         }
         if first {
@@ -114,6 +115,8 @@ fn check(events: &[(u8, u8)], window: u64, pinned: usize) -> Result<(), TestCase
         window_ms: window * TICK_MS,
         pinned: pinned.iter().cloned().collect(),
         verified: life.backups.first().map(|backup| backup.id.clone()),
+        current: life.lineage.keys().last().copied(),
+        segment_bytes: Some(SEGMENT),
         ..Rules::default()
     };
     let needed = needed(&life.backups, &life.lineage, &rules, WallMillis(now));
@@ -138,7 +141,7 @@ fn check(events: &[(u8, u8)], window: u64, pinned: usize) -> Result<(), TestCase
 #[test]
 fn every_rule_is_missed_where_it_is_left_out() {
     use Mutant::*;
-    for mutant in [DamagedIsBase, DivergedLeads, NewestTimelineAlone, VerifiedGoes] {
+    for mutant in [DamagedIsBase, DivergedLeads, NewestTimelineAlone, SegmentCut, VerifiedGoes] {
         let fails = |seed| {
             let mut draw = StdRng::seed_from_u64(seed);
             let events: Vec<_> = (0..30).map(|_| (draw.random(), draw.random())).collect();
@@ -177,7 +180,7 @@ fn what_lies_before_the_window_goes() {
     let backups =
         [backup("a", 1, far, 100), backup("b", 1, far * 2, 200), backup("c", 1, far * 3, 300)];
     let lineage = Lineage::from([(Timeline(1), Vec::new())]);
-    let rules = Rules { window_ms: 150, ..Rules::default() };
+    let rules = Rules { window_ms: 150, segment_bytes: Some(SEGMENT), ..Rules::default() };
     let kept = |rules: &Rules| needed(&backups, &lineage, rules, WallMillis(400));
     let needed = kept(&rules);
     assert_eq!(needed.backups.iter().collect::<Vec<_>>(), ["b", "c"]);
@@ -189,6 +192,27 @@ fn what_lies_before_the_window_goes() {
     assert_eq!(pinned.backups.len(), 3);
     assert!(pinned.has(Timeline(1), &(Lsn(far)..Lsn(far + 10))));
     assert!(!pinned.has(Timeline(1), &(Lsn(far + BEHIND * 2)..Lsn(far * 2))));
+}
+
+#[test]
+fn what_a_restore_in_place_has_given_up_goes_with_the_window() {
+    let far = BEHIND * 10;
+    let backups =
+        [backup("a", 1, far, 100), backup("b", 2, far * 3, 200), backup("c", 3, far * 3, 300)];
+    let fork = vec![(Timeline(1), Lsn(far * 2))];
+    let lineage = Lineage::from([
+        (Timeline(1), Vec::new()),
+        (Timeline(2), fork.clone()),
+        (Timeline(3), fork),
+    ]);
+    let has_it = |current, window_ms| {
+        let rules = Rules { window_ms, current: Some(Timeline(current)), ..Rules::default() };
+        let needed = needed(&backups, &lineage, &rules, WallMillis(400));
+        (needed.backups.contains("b"), needed.has(Timeline(2), &(Lsn(far * 9)..Lsn(far * 10))))
+    };
+    assert_eq!(has_it(3, 150), (true, true));
+    assert_eq!(has_it(3, 50), (false, false));
+    assert_eq!(has_it(2, 50), (true, true), "what is being written stays, whatever its number");
 }
 
 #[test]

@@ -268,6 +268,11 @@ impl Sites {
         self.sites.iter().map(health).collect()
     }
 
+    /// A number that grows for as long as some site answers.
+    pub fn answers(&self) -> u64 {
+        self.sites.iter().map(Site::answers).sum()
+    }
+
     /// Writes an object that is new. One with the same content may be there already: an answer that was lost is no
     /// error.
     ///
@@ -451,6 +456,23 @@ impl Sites {
         Ok(all.into_iter().map(object).collect())
     }
 
+    /// For each site what `add` makes of its objects below `prefix`, in whatever order they come: for lists that are too long
+    /// to keep.
+    ///
+    /// # Errors
+    /// As with [`Sites::list`].
+    pub async fn fold<T: Default>(
+        &self,
+        prefix: &str,
+        add: impl Fn(&mut T, Object),
+    ) -> Result<Vec<T>, Error> {
+        let prefix = &self.full(prefix);
+        let add = &|all: &mut T, object: Object| {
+            add(all, Object { name: self.short(&object.name).to_owned(), ..object });
+        };
+        self.ask_all(|site| site.fold(prefix, "", add)).await
+    }
+
     /// The names directly below `prefix` that have something below them, in order: such as all clusters of a place.
     ///
     /// # Errors
@@ -579,6 +601,21 @@ mod tests {
             std::fs::create_dir_all(site(round % 2).join("a")).unwrap();
             assert_eq!(sites.folders("").await.unwrap(), ["a"]);
         }
+    }
+
+    #[tokio::test]
+    async fn one_object_that_differs_does_not_keep_a_site_from_the_others() {
+        let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let alone = dirs.each_ref().map(|dir| Sites::directory(dir.path()).unwrap());
+        for (site, name, content) in [(0, "a/1", "long"), (1, "a/1", "x"), (0, "a/2", "two")] {
+            alone[site].create(name, content.into()).await.unwrap();
+        }
+        let places = alone.each_ref().map(|one| one.sites[0].place().clone());
+        let both = Sites::open(&places, 1).unwrap();
+        both.compare(|_| true).await.unwrap();
+        assert!(matches!(both.catch_up().await, Err(Error::Taken { .. })));
+        assert_eq!(alone[1].read("a/2").await.unwrap().unwrap(), "two");
+        assert_eq!(both.health()[1].lacks, 0);
     }
 
     #[test]

@@ -7,6 +7,7 @@
 //!   trial/WHEN-MEMBER   one trial, sealed
 //! ```
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_domain::types::{Lsn, Timeline, WallMillis};
@@ -19,7 +20,7 @@ use crate::{Error, Seal, Sites};
 const FOLDER: &str = "trial";
 /// Most bytes of one.
 const BYTES_MAX: usize = 1 << 20;
-/// So many are kept: the last ones decide, and the others are for people.
+/// So many are kept, and the last good one: the last ones decide, and the others are for people.
 const KEPT: usize = 12;
 
 /// A restore that was tried.
@@ -49,13 +50,23 @@ impl Trial {
     /// # Errors
     /// Nobody knows of it then.
     pub async fn create(&self, sites: &Sites, seal: &Seal) -> Result<(), Error> {
-        let name = format!("{FOLDER}/{:013}-{}", self.ended.0, self.member);
+        let name = self.name();
         let text = serde_json::to_vec(self).expect("it has texts and numbers only");
         sites.create(&name, seal.close(&name, &text).into()).await?;
         let mut all = sites.list(FOLDER, "").await?;
         all.truncate(all.len().saturating_sub(KEPT));
-        let old: Vec<_> = all.into_iter().map(|object| object.name).collect();
-        if old.is_empty() { Ok(()) } else { sites.remove(&old).await }
+        if all.is_empty() {
+            return Ok(());
+        }
+        // Its backup stays for as long as it does.
+        let good = read(sites, seal).await?.into_iter().rfind(|trial| trial.damage.is_none());
+        let good = good.map(|trial| trial.name());
+        let old = all.into_iter().map(|object| object.name);
+        sites.remove(&old.filter(|name| Some(name) != good.as_ref()).collect::<Vec<_>>()).await
+    }
+
+    fn name(&self) -> String {
+        format!("{FOLDER}/{:013}-{}", self.ended.0, self.member)
     }
 }
 
@@ -76,6 +87,18 @@ pub async fn read(sites: &Sites, seal: &Seal) -> Result<Vec<Trial>, Error> {
         trials.extend(text.and_then(|text| serde_json::from_slice::<Trial>(&text).ok()));
     }
     Ok(trials)
+}
+
+/// The backups whose last trial has failed. The newest trial is the last.
+pub fn failed(trials: &[Trial]) -> BTreeSet<String> {
+    let mut failed = BTreeSet::new();
+    for trial in trials {
+        match trial.damage {
+            Some(_) => failed.insert(trial.backup.clone()),
+            None => failed.remove(&trial.backup),
+        };
+    }
+    failed
 }
 
 /// What follows from the trials until now.
@@ -212,5 +235,12 @@ mod tests {
             trial.create(&sites, &seal).await.unwrap();
         }
         assert_eq!(read(&sites, &seal).await.unwrap(), all[2..]);
+        assert_eq!(failed(&all), ["b14".to_owned()].into());
+        // However many fail after it.
+        for at in 15..30 {
+            trial(at, Some("spoiled")).create(&sites, &seal).await.unwrap();
+        }
+        let left = read(&sites, &seal).await.unwrap();
+        assert_eq!((left.len(), &left[0]), (KEPT + 1, &all[12]));
     }
 }

@@ -4,6 +4,7 @@
 //! reads one kind of answer. The copy brings its log up to a moment ago, and follows a primary from there.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::fs;
 use std::io;
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -12,13 +13,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use quorate_backup::Sites;
 use quorate_backup::base::{Backups, Progress};
 use quorate_backup::keep::{Member, Place};
 use quorate_backup::log::{self, Gatherer, Reach};
-use quorate_backup::restore::{self, Target, choose, tablespaces};
+use quorate_backup::restore::{self, Target, find, tablespaces};
 use tokio::time::sleep;
 
-use crate::config::Config;
+use crate::config::{self, Config};
 use crate::domain::types::{Lsn, Timeline};
 use crate::postgres::binaries::Binaries;
 use crate::postgres::controldata;
@@ -95,6 +97,10 @@ pub(super) fn useless<T>(why: impl Into<String>) -> Result<T, Error> {
     Err(Error::Useless(why.into()))
 }
 
+fn machine(error: impl ToString) -> Error {
+    Error::Machine(error.to_string())
+}
+
 /// Makes the copy.
 ///
 /// # Errors
@@ -108,19 +114,36 @@ pub async fn copy(config: &Config, order: &Order) -> Result<(), Error> {
     let Some((member, own)) = members.find(|(member, _)| is_meant(member)) else {
         return useless("this node has no such member");
     };
-    let machine = |error: &dyn std::fmt::Display| Error::Machine(error.to_string());
-    let user = OsUser::resolve(own.run_as.as_deref()).map_err(|e| machine(&e))?;
+    let user = OsUser::resolve(own.run_as.as_deref()).map_err(machine)?;
     if let Some(commands) = &backup.restore {
         return super::tool::copy(commands, own, &user, order).await;
     }
-    let place = Place::of(&member, &order.system, &super::sites(backup)?).await?;
+    let (sites, progress) = (super::sites(backup)?, Arc::new(Progress::default()));
+    let copied = async {
+        let place = Place::of(&member, &order.system, &sites).await?;
+        from_sites(config, order, (own, &user), (&place, backup.threads), &progress).await
+    };
+    tokio::select! {
+        copied = copied => copied,
+        never = say(&progress, &sites) => match never {},
+    }
+}
+
+async fn from_sites(
+    config: &Config,
+    order: &Order,
+    (own, user): (&config::Member, &OsUser),
+    (place, threads): (&Place, usize),
+    progress: &Arc<Progress>,
+) -> Result<(), Error> {
     let timeline = Timeline(order.timeline);
     let Some(reach) = place.reach_of(timeline).await? else {
         return useless("the sites have no log of the primary yet");
     };
     let found = Backups::read(&place.sites, &place.seal).await?;
-    let choice = choose(&found.readable, &reach, &Target::Latest);
-    let chosen = choice.map_err(|refusal| Error::Useless(refusal.to_string()))?.backup;
+    let doubted = place.doubted().await;
+    let choice = find(&found.readable, std::slice::from_ref(&reach), &Target::Latest, &doubted);
+    let chosen = choice.map_err(|refusal| Error::Useless(refusal.to_string()))?.0.backup;
     if !chosen.is_good() {
         return useless(format!("backup {} has damaged pages", chosen.id));
     }
@@ -140,43 +163,41 @@ pub async fn copy(config: &Config, order: &Order) -> Result<(), Error> {
         tablespaces: given,
         wal: order.wal.clone(),
         owner: Some((user.uid(), user.gid())),
-        threads: backup.threads,
+        threads,
         ..restore::Job::default()
     };
-    let progress = Arc::new(Progress::default());
-    tokio::select! {
-        restored = restore::restore(&job, &place.sites, &place.seal, &progress) => restored.map(drop)?,
-        () = say(&progress) => {}
-    }
-    let binaries = Binaries::find(own.bin_dir.as_deref(), Some(chosen.version / 10_000), &user);
-    let binaries = binaries.await.map_err(|e| machine(&e))?;
-    let bytes = controldata::read(&binaries, &user, &order.into).await?.segment_bytes;
+    restore::restore(&job, &place.sites, &place.seal, progress).await?;
+    let binaries = Binaries::find(own.bin_dir.as_deref(), Some(chosen.version / 10_000), user);
+    let binaries = binaries.await.map_err(machine)?;
+    let bytes = controldata::read(&binaries, user, &order.into).await?.segment_bytes;
     // The files took their time: what was written meanwhile is there as well by now.
     let Some(reach) = place.reach_of(timeline).await? else {
         return useless("the log is gone");
     };
     let wal = order.into.join("pg_wal");
     let log = Log {
-        place: &place,
+        place,
         reach: &reach,
         start: chosen.start,
         from: chosen.timeline,
         segment_bytes: bytes,
     };
     let spool = config.member_state_dir(own).join(SPOOL);
-    log.put(&wal, &user, spool, || say_once(&progress)).await?;
+    log.put(&wal, user, spool, || say_once(progress)).await?;
     eprintln!("write-ahead log start point: {} on timeline {}", chosen.start, chosen.timeline);
     eprintln!("write-ahead log end point: {}", chosen.stop);
     Ok(())
 }
 
-/// Says how far it is whenever that changes, until it is dropped.
-async fn say(progress: &Progress) {
-    let mut said = u64::MAX;
+/// Says how far it is whenever anything moves, until it is dropped. A copy that says nothing is given up, and with many
+/// files minutes pass without a byte.
+async fn say(progress: &Progress, sites: &Sites) -> Infallible {
+    let mut said = None;
     loop {
-        let done = progress.done.load(Ordering::Relaxed);
-        if done != said {
-            said = done;
+        let counts = [&progress.done, &progress.steps].map(|count| count.load(Ordering::Relaxed));
+        let now = Some((counts, sites.answers()));
+        if now != said {
+            said = now;
             say_once(progress);
         }
         sleep(SAY).await;

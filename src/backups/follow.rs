@@ -12,7 +12,7 @@ use std::time::Duration;
 use quorate_backup::base::Backups;
 use quorate_backup::keep::{End, Member, Place};
 use quorate_backup::log::{Reach, now, timelines};
-use quorate_backup::restore::{self, Target, choose};
+use quorate_backup::restore::{self, Target, find};
 use quorate_backup::{Keys, Sites};
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
@@ -235,6 +235,7 @@ impl Follower {
             others: &[],
             target: Target::Latest,
             inclusive: true,
+            cut: None,
             timeline,
             segment_bytes: control.segment_bytes,
             binaries: &binaries,
@@ -322,7 +323,8 @@ impl Follower {
         let place = Place { seal: keys.seal(), sites, keys };
         let reach = place.reach().await.map_err(text)?.ok_or("the sites have no log yet")?;
         let backups = Backups::read(&place.sites, &place.seal).await.map_err(text)?.readable;
-        let choice = choose(&backups, &reach, &Target::Latest).map_err(text)?;
+        let (log, doubted) = (std::slice::from_ref(&reach), place.doubted().await);
+        let (choice, _) = find(&backups, log, &Target::Latest, &doubted).map_err(text)?;
         let (window, newest) = (choice.window.times, choice.backup.id.clone());
         let base = crate::domain::backup::Base {
             ended: choice.backup.ended,

@@ -140,6 +140,8 @@ pub struct Order<'a> {
     pub target: Target,
     /// Whether what is exactly at the target is still replayed.
     pub inclusive: bool,
+    /// Where the log is taken to end, since a gap follows.
+    pub cut: Option<Lsn>,
     /// The timeline that leads there.
     pub timeline: Timeline,
     /// Bytes of a segment.
@@ -166,10 +168,12 @@ pub async fn recover(order: &Order<'_>, place: &Place, watched: &Watched) -> Res
     }
 }
 
-/// Where the log ends by now, if the target is a time.
+/// Where the log ends by now, if the target is a time. Of a gap nobody knows what was committed in it.
 async fn end_for_time(order: &Order<'_>, place: &Place) -> Result<Option<Lsn>, Error> {
     match order.target {
-        Target::Time(_) => Ok(place.reach_of(order.timeline).await?.map(|reach| reach.to)),
+        Target::Time(_) if order.cut.is_none() => {
+            Ok(place.reach_of(order.timeline).await?.map(|reach| reach.to))
+        }
         _ => Ok(None),
     }
 }
@@ -322,6 +326,7 @@ async fn replay<'a, T>(
     let (sites, seal) = (place.sites.clone(), place.seal.clone());
     let files = apart.unwrap_or(&spool).to_owned();
     let log = Gatherer::new(sites, seal, order.timeline, order.segment_bytes, files).await?;
+    let log = log.cut_at(order.cut);
 
     let program = runnable(order, &spool).await?;
     let mut server =
@@ -382,6 +387,12 @@ async fn replay<'a, T>(
     let mut told = watched.told();
     if told.is_none() {
         *watched.ran_out.lock().unwrap_or_else(PoisonError::into_inner) = ran_out(&log);
+        if let Some((gap, last)) = order.cut.zip(ran_out(&log)) {
+            told = Some(format!(
+                "the log at the sites has a gap from {gap} on, and the target may lie in it: `--lsn {last}` has all \
+                 that is before it"
+            ));
+        }
         if !hidden.is_empty() && log.contains("Read-only file system") {
             let dirs: Vec<_> = hidden.iter().map(|dir| dir.display().to_string()).collect();
             told = Some(format!(

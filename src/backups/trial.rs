@@ -151,10 +151,8 @@ pub async fn verify(
     steps: &Steps,
 ) -> Result<Trial, String> {
     let text = |error: quorate_backup::Error| error.to_string();
-    Work::Trial.begin(member, place).await.map_err(text)?;
-    let tried = attempt(member, place, ground, whole, steps).await;
-    Work::Trial.end(member, place).await;
-    let trial = tried?;
+    let tried = attempt(member, place, ground, whole, steps);
+    let trial = Work::Trial.does(&member.name, &place.sites, tried).await.map_err(text)??;
     trial.create(&place.sites, &place.seal).await.map_err(text)?;
     Ok(trial)
 }
@@ -333,6 +331,7 @@ impl Ground {
             others: std::slice::from_ref(&self.beside),
             target: Target::Latest,
             inclusive: true,
+            cut: None,
             timeline: reach.timeline(),
             segment_bytes: control.segment_bytes,
             binaries: &binaries,

@@ -11,7 +11,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use quorate_backup::base::{Backups, Summary};
 use quorate_backup::keep::{self, Place};
-use quorate_backup::restore::{Target, choose};
+use quorate_backup::restore::windows;
 use quorate_backup::trial::{self, Trial};
 use quorate_backup::{Keys, Sites};
 use serde::Serialize;
@@ -176,10 +176,18 @@ struct Shown {
     /// The first and the last moment that can be restored.
     from_unix_ms: Option<u64>,
     to_unix_ms: Option<u64>,
+    /// What else can be, before gaps in the log: the newest first.
+    before_gaps: Vec<Earlier>,
     backups: Vec<Summary>,
     /// The restores that were tried last, the newest last.
     trials: Vec<Trial>,
     unreadable: Vec<String>,
+}
+
+#[derive(Debug, Serialize)]
+struct Earlier {
+    from_unix_ms: u64,
+    to_unix_ms: u64,
 }
 
 pub(super) async fn run(
@@ -202,15 +210,19 @@ async fn list(known: &Known, cluster: Option<&str>, format: Format) -> Result<()
     for (cluster, system) in known.places(cluster).await? {
         let place = known.open(&cluster, &system).await?;
         let found = Backups::read(&place.sites, &place.seal).await.map_err(failed)?;
-        let reach = place.reach().await.map_err(failed)?;
-        let window = reach.and_then(|reach| {
-            choose(&found.readable, &reach, &Target::Latest).ok().map(|choice| choice.window)
-        });
+        let log = place.reaches(None).await.map_err(failed)?;
+        let (earlier, last): (Vec<_>, Vec<_>) =
+            windows(&found.readable, &log).partition(|(_, reach)| reach.is_cut);
+        let window = last.first().map(|(window, _)| *window);
+        let earlier = earlier.iter().map(|(window, _)| window.times);
         all.push(Shown {
             cluster,
             system,
             from_unix_ms: window.map(|window| window.times.0.0),
             to_unix_ms: window.map(|window| window.times.1.0),
+            before_gaps: earlier
+                .map(|(from, to)| Earlier { from_unix_ms: from.0, to_unix_ms: to.0 })
+                .collect(),
             backups: found.readable,
             trials: trial::read(&place.sites, &place.seal).await.map_err(failed)?,
             unreadable: found.unreadable.iter().map(ToString::to_string).collect(),
@@ -243,9 +255,13 @@ fn verified(trials: &[Trial], backup: &Summary) -> Text {
 
 fn shown(of: &Shown) -> String {
     let time = output::time;
-    let window = match (of.from_unix_ms, of.to_unix_ms) {
-        (Some(from), Some(to)) => format!("can be restored from {} to {}", time(from), time(to)),
-        _ => "cannot be restored: there is no base backup with its log".to_owned(),
+    let span = |from, to| format!("from {} to {}", time(from), time(to));
+    let last = of.from_unix_ms.zip(of.to_unix_ms).map(|(from, to)| span(from, to));
+    let earlier = of.before_gaps.iter().map(|one| span(one.from_unix_ms, one.to_unix_ms));
+    let earlier = earlier.map(|span| format!("{span}, where the log has a gap"));
+    let window = match last.into_iter().chain(earlier).reduce(|a, b| format!("{a}, and {b}")) {
+        Some(spans) => format!("can be restored {spans}"),
+        None => "cannot be restored: there is no base backup with its log".to_owned(),
     };
     let row = |backup: &Summary| -> Vec<Text> {
         vec![

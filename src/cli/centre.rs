@@ -12,7 +12,7 @@ use clap::Args;
 use quorate_backup::base::Backups;
 use quorate_backup::keep::Place;
 use quorate_backup::log::{Reach, Shipper, Source};
-use quorate_backup::restore::{self, Target, choose};
+use quorate_backup::restore::{self, Target, find};
 use quorate_backup::{Keys, Owner, Sites};
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
@@ -232,7 +232,7 @@ pub(super) async fn promote(mut context: Context, args: &PromoteArgs) -> Result<
         watched(finished, context.format, || "the data is restored".to_owned()).await?;
     }
     let here = Here::of(&known, Some(&cluster), Some(&member)).await?;
-    let sent = reach(&here.place, None).await?;
+    let sent = reach(&here.place).await?;
     let ours = here.node.control_plane.clone();
     if here.leader() != ours {
         may_lead(&here, args, &sent)?;
@@ -264,7 +264,7 @@ pub(super) async fn promote(mut context: Context, args: &PromoteArgs) -> Result<
     take(&known, &here, &ours, sent.timeline().max(here.control.newest_timeline())).await?;
     here.stopped(&context).await?;
     // The other data centre went on until it was deposed.
-    let (control, sent) = (here.control().await?, reach(&here.place, None).await?);
+    let (control, sent) = (here.control().await?, reach(&here.place).await?);
     // An earlier attempt may have come so far.
     if control.state != ClusterState::ShutDown || control.timeline <= sent.timeline() {
         let first = Timeline(here.place.sites.first_timeline().await.map_err(failed)?);
@@ -277,6 +277,7 @@ pub(super) async fn promote(mut context: Context, args: &PromoteArgs) -> Result<
             others: &[],
             target: Target::Latest,
             inclusive: true,
+            cut: None,
             timeline: newest,
             segment_bytes: control.segment_bytes,
             binaries: &here.binaries,
@@ -342,7 +343,13 @@ async fn align(
 
 async fn newest_backup(place: &Place, reach: &Reach) -> Result<String, Failure> {
     let backups = Backups::read(&place.sites, &place.seal).await.map_err(failed)?.readable;
-    Ok(choose(&backups, reach, &Target::Latest).map_err(failed)?.backup.id.clone())
+    match find(&backups, std::slice::from_ref(reach), &Target::Latest, &place.doubted().await) {
+        Ok((choice, _)) => Ok(choice.backup.id.clone()),
+        Err(refusal) => Err(failed(format!(
+            "{refusal}, in the other data centre. If that is lost, `hactl restore` brings back what the sites have before \
+             their gap"
+        ))),
+    }
 }
 
 async fn restore_newest(
@@ -364,7 +371,7 @@ async fn finish_restore(known: &Known, own: &Member) -> Result<(), Failure> {
         let owner = sites.below(&format!("{cluster}/{system}")).owner().await.map_err(failed)?;
         if owner.is_some_and(|owner| Some(&owner.control_plane) == ours) {
             let place = known.open(&cluster, &system).await?;
-            return restore_newest(known, own, &place, &reach(&place, None).await?).await;
+            return restore_newest(known, own, &place, &reach(&place).await?).await;
         }
     }
     Ok(())
@@ -600,6 +607,7 @@ mod tests {
             from: Lsn(0),
             to: Lsn(to),
             until: WallMillis(0),
+            is_cut: false,
         };
         assert_eq!(token.missing(&reach(0x300_0148)), None);
         assert!(token.missing(&reach(0x300_0147)).unwrap().contains("ends at 0/3000148"));

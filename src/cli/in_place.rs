@@ -4,8 +4,7 @@
 //! until then is over with the operation that puts it into place: see `domain::restore`.
 
 use clap::Args;
-use quorate_backup::base::Backups;
-use quorate_backup::restore::{Target, choose, tablespaces};
+use quorate_backup::restore::{Target, tablespaces};
 use serde::Serialize;
 
 use super::Context;
@@ -15,7 +14,7 @@ use super::failure::Failure;
 use super::follow::{Wait, finish};
 use super::operate::{refuse_on, report, requested_by};
 use super::output;
-use super::restore::{Destination, RestoreArgs, fill, reach_for, wanted};
+use super::restore::{Chosen, Destination, RestoreArgs, fill, wanted};
 use crate::clock::{BootClock, Clock as _};
 use crate::config::Member;
 use crate::disk::space;
@@ -83,12 +82,10 @@ pub(super) async fn run(mut context: Context, args: &RestoreArgs) -> Result<(), 
     let system = system_of(own, &user).await.or_else(|| args.system.clone());
     let (_, system) = wanted(&known, Some(&cluster), system.as_deref()).await?;
     let place = known.open(&cluster, &system).await?;
-    let found = Backups::read(&place.sites, &place.seal).await.map_err(failed)?;
-    let reach = reach_for(args, &known, (&cluster, &system), &place).await?;
+    let choice = Chosen::of(args, &known, (&cluster, &system), &place).await?;
     let target = args.target.target();
-    let choice = choose(&found.readable, &reach, &target).map_err(failed)?;
     let layout = layout(own)?;
-    let log = reach.to.0.saturating_sub(choice.backup.start.0);
+    let log = choice.reach.to.0.saturating_sub(choice.backup.start.0);
     let bytes = choice.backup.data_bytes.saturating_add(log);
     has_room(&layout, choice.backup.data_bytes)?;
     let outlook = Outlook {
@@ -130,7 +127,7 @@ pub(super) async fn run(mut context: Context, args: &RestoreArgs) -> Result<(), 
         bin_dir: args.bin_dir.clone().or_else(|| own.bin_dir.clone()),
         of_member: true,
     };
-    fill(args, &known, &place, &reach, choice.backup, &to, context.format).await?;
+    fill(args, &known, &place, &choice, &to, context.format).await?;
     layout.finish_restored(&to.user).map_err(failed)?;
 
     let request = v1::RestoreRequest { dry_run: false, ..request };

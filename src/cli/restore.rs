@@ -6,10 +6,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use clap::Args;
-use quorate_backup::base::{Backups, Progress as Bytes};
+use quorate_backup::base::{Backups, Progress as Bytes, Summary};
 use quorate_backup::keep::Place;
 use quorate_backup::log::{self, Reach};
-use quorate_backup::restore::{self, Target, choose};
+use quorate_backup::restore::{self, Target, Window, find};
 use serde::Serialize;
 
 use super::backup::{File, Known, failed, files, is_of_member, watched};
@@ -28,6 +28,8 @@ use crate::postgres::restored::Elsewhere;
 
 /// Longest wait for the control plane, which a restore can do without.
 const ANSWER: Duration = Duration::from_secs(10);
+
+const NO_LOG: &str = "there is no log that leads there";
 
 /// Arguments of `hactl restore`.
 #[derive(Debug, Args)]
@@ -53,6 +55,9 @@ pub(super) struct RestoreArgs {
     /// The timeline (epoch) to follow, where it is not the newest
     #[arg(long, value_name = "NUMBER")]
     pub(super) timeline: Option<u32>,
+    /// The base backup to begin with, as `hactl backup list` names it. Default: the nearest good one
+    #[arg(long, value_name = "BACKUP")]
+    backup: Option<String>,
     /// Only say which backup would be taken, and what can be reached
     #[arg(long)]
     pub(super) dry_run: bool,
@@ -134,9 +139,7 @@ pub(super) async fn run(
     }
     let (cluster, system) = wanted(&known, cluster, args.system.as_deref()).await?;
     let place = known.open(&cluster, &system).await?;
-    let found = Backups::read(&place.sites, &place.seal).await.map_err(failed)?;
-    let reach = reach_for(args, &known, (&cluster, &system), &place).await?;
-    let choice = choose(&found.readable, &reach, &args.target.target()).map_err(failed)?;
+    let choice = Chosen::of(args, &known, (&cluster, &system), &place).await?;
     let window = choice.window.times;
     let restored = Restored {
         cluster,
@@ -165,7 +168,7 @@ pub(super) async fn run(
         bin_dir: args.bin_dir.clone(),
         of_member: false,
     };
-    fill(args, &known, &place, &reach, choice.backup, &to, format).await?;
+    fill(args, &known, &place, &choice, &to, format).await?;
     output::value(format, &restored, || {
         format!(
             "{} is ready: a server that was shut down in order. Start it to look at the data, or see the manual \
@@ -195,25 +198,82 @@ pub(super) async fn wanted(
     }
 }
 
-pub(super) async fn reach(place: &Place, timeline: Option<Timeline>) -> Result<Reach, Failure> {
-    let reach = match timeline {
-        Some(timeline) => place.reach_of(timeline).await,
-        None => place.reach().await,
-    };
-    reach.map_err(failed)?.ok_or_else(|| failed("there is no log that leads there"))
+/// What the newest log reaches.
+pub(super) async fn reach(place: &Place) -> Result<Reach, Failure> {
+    place.reach().await.map_err(failed)?.ok_or_else(|| failed(NO_LOG))
+}
+
+/// The way to a target.
+pub(super) struct Chosen {
+    pub(super) backup: Summary,
+    pub(super) reach: Reach,
+    /// What else the same log leads to.
+    pub(super) window: Window,
+    /// What to begin with if that backup turns out to be damaged.
+    instead: Option<String>,
+}
+
+impl Chosen {
+    pub(super) async fn of(
+        args: &RestoreArgs,
+        known: &Known,
+        of: (&str, &str),
+        place: &Place,
+    ) -> Result<Self, Failure> {
+        let backups = Backups::read(&place.sites, &place.seal).await.map_err(failed)?.readable;
+        let log = reaches(args, known, of, place).await?;
+        let (target, doubted) = (args.target.target(), place.doubted().await);
+        let among = match &args.backup {
+            None => &backups[..],
+            Some(id) => {
+                std::slice::from_ref(backups.iter().find(|b| b.id == *id).ok_or_else(|| {
+                    Failure::refused(format!("there is no backup {id}"), "see `hactl backup list`")
+                })?)
+            }
+        };
+        let (choice, reach) = find(among, &log, &target, &doubted).map_err(failed)?;
+        if reach.is_cut && target == Target::Latest {
+            output::note(&format!(
+                "the log at the sites has a gap from {} on: this restore ends there, and LACKS WHAT WAS COMMITTED \
+                 AFTER {}, or some time before that",
+                reach.to,
+                output::time(reach.until.0)
+            ))?;
+        }
+        // Newer ones refer to what it has.
+        let older: Vec<_> = backups.iter().filter(|b| b.id < choice.backup.id).cloned().collect();
+        let instead = find(&older, std::slice::from_ref(reach), &target, &doubted).ok();
+        Ok(Self {
+            backup: choice.backup.clone(),
+            reach: reach.clone(),
+            window: choice.window,
+            instead: instead.map(|(other, _)| other.backup.id.clone()),
+        })
+    }
+
+    /// Why its files did not come, with another way if there is one.
+    fn failure(&self, error: &restore::Error) -> Failure {
+        match (error, &self.instead) {
+            (restore::Error::Site(quorate_backup::Error::Damaged { .. }), Some(other)) => failed(
+                format!("{error}. An older backup leads there as well: add --backup {other}"),
+            ),
+            _ => failed(error),
+        }
+    }
 }
 
 /// What a restore can reach. While nobody writes, the sites hear nothing: then only the cluster knows that they have
 /// everything until now.
-pub(super) async fn reach_for(
+async fn reaches(
     args: &RestoreArgs,
     known: &Known,
     of: (&str, &str),
     place: &Place,
-) -> Result<Reach, Failure> {
+) -> Result<Vec<Reach>, Failure> {
     let timeline = args.timeline.map(Timeline);
-    let found = reach(place, timeline).await?;
-    let is_later = matches!(args.target.target(), Target::Time(at) if at > found.until);
+    let mut found = place.reaches(timeline).await.map_err(failed)?;
+    let newest = found.first().ok_or_else(|| failed(NO_LOG))?;
+    let is_later = matches!(args.target.target(), Target::Time(at) if at > newest.until);
     // The end of the log may be at a site that does not answer.
     let has_all = place.sites.health().len() == known.backup.sites.len();
     if is_later
@@ -222,8 +282,10 @@ pub(super) async fn reach_for(
         && let Some(until) = sent_until(known, of).await
     {
         // Anew: it has to have what was sent before the cluster said so.
-        let found = reach(place, None).await?;
-        return Ok(Reach { until: until.max(found.until), ..found });
+        found = place.reaches(None).await.map_err(failed)?;
+        if let Some(newest) = found.first_mut() {
+            newest.until = until.max(newest.until);
+        }
     }
     Ok(found)
 }
@@ -249,12 +311,11 @@ pub(super) async fn fill(
     args: &RestoreArgs,
     known: &Known,
     place: &Place,
-    reach: &Reach,
-    backup: &quorate_backup::base::Summary,
+    chosen: &Chosen,
     to: &Destination,
     format: Format,
 ) -> Result<(), Failure> {
-    let user = &to.user;
+    let (Chosen { backup, reach, .. }, user) = (chosen, &to.user);
     let binaries = Binaries::find(to.bin_dir.as_deref(), Some(backup.version / 10_000), user);
     let binaries = binaries.await.map_err(failed)?;
     if let Some(damage) = backup.damage() {
@@ -274,7 +335,7 @@ pub(super) async fn fill(
     };
     let progress = Arc::new(Bytes::default());
     let restored = restore::restore(&job, &place.sites, &place.seal, &progress);
-    watched(restored, format, || files(&progress)).await.map_err(failed)?;
+    watched(restored, format, || files(&progress)).await.map_err(|error| chosen.failure(&error))?;
     let control = controldata::read(&binaries, user, &to.data).await.map_err(failed)?;
     let program = std::env::current_exe()?;
     let order = Order {
@@ -282,6 +343,7 @@ pub(super) async fn fill(
         others: &job.others,
         target: args.target.target(),
         inclusive: !args.before,
+        cut: reach.cut(),
         timeline: reach.timeline(),
         segment_bytes: control.segment_bytes,
         binaries: &binaries,

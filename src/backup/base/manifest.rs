@@ -6,7 +6,9 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Component, Path};
 
 use bytes::Bytes;
+use futures_util::{StreamExt as _, stream};
 use quorate_domain::types::{Lsn, SystemId, Timeline, WallMillis};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::pack;
@@ -17,6 +19,8 @@ const SUMMARY_BYTES_MAX: usize = 1 << 20;
 const LIST_BYTES_MAX: usize = 1 << 30;
 /// Enough for a summary in one reading.
 const BEGIN: u64 = 16 << 10;
+/// How many summaries are asked for at a time.
+const ASKED: usize = 16;
 
 /// What there is to know of a backup without its files.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -245,15 +249,29 @@ impl Manifest {
     /// # Errors
     /// It is not known whether it is there, or it cannot be read.
     pub async fn read(sites: &Sites, seal: &Seal, id: &str) -> Result<Option<Self>, Error> {
-        let open = |object: Bytes| {
-            let (summary, rest) = split(&object).ok_or_else(|| damaged(id, "it is too short"))?;
-            let summary = open_summary(seal, id, summary)?;
-            let list = seal.open(&list_name(id), rest, LIST_BYTES_MAX)?;
-            let list = serde_json::from_slice(&list).map_err(|error| damaged(id, error))?;
-            Ok(Self { summary, list })
-        };
-        sites.read_as(&name(id), None, open).await
+        Ok(read(sites, seal, id).await?.map(|(summary, list)| Self { summary, list }))
     }
+}
+
+/// The summary of a backup, and as much of its list as `L` has.
+async fn read<L: DeserializeOwned>(
+    sites: &Sites,
+    seal: &Seal,
+    id: &str,
+) -> Result<Option<(Summary, L)>, Error> {
+    let open = |object: Bytes| {
+        let (summary, rest) = split(&object).ok_or_else(|| damaged(id, "it is too short"))?;
+        let summary = open_summary(seal, id, summary)?;
+        let list = seal.open(&list_name(id), rest, LIST_BYTES_MAX)?;
+        Ok((summary, serde_json::from_slice(&list).map_err(|error| damaged(id, error))?))
+    };
+    sites.read_as(&name(id), None, open).await
+}
+
+/// A list without its files, which are nearly all of it.
+#[derive(Deserialize)]
+struct Packs {
+    packs: Vec<Pack>,
 }
 
 /// A summary, and what comes after it.
@@ -272,12 +290,10 @@ fn open_summary(seal: &Seal, id: &str, sealed: &[u8]) -> Result<Summary, Error> 
 /// # Errors
 /// It is not known whether it is there, or it cannot be read.
 pub async fn needs(sites: &Sites, seal: &Seal, id: &str) -> Result<Option<Vec<String>>, Error> {
-    let manifest = Manifest::read(sites, seal, id).await?;
-    let packs = |manifest: Manifest| {
-        let packs = manifest.list.packs.iter().map(|pack| pack::name(&pack.id));
-        packs.chain([name(id)]).collect()
+    let names = |(_, Packs { packs })| {
+        packs.iter().map(|pack| pack::name(&pack.id)).chain([name(id)]).collect()
     };
-    Ok(manifest.map(packs))
+    Ok(read(sites, seal, id).await?.map(names))
 }
 
 /// An object that a backup needs, and that no site has as it was written; `None` if all are there.
@@ -285,10 +301,12 @@ pub async fn needs(sites: &Sites, seal: &Seal, id: &str) -> Result<Option<Vec<St
 /// # Errors
 /// Not every site says what it has, or the backup cannot be read.
 pub async fn lacks(sites: &Sites, seal: &Seal, id: &str) -> Result<Option<String>, Error> {
-    let Some(manifest) = Manifest::read(sites, seal, id).await? else { return Ok(Some(name(id))) };
+    let Some((_, Packs { packs })) = read(sites, seal, id).await? else {
+        return Ok(Some(name(id)));
+    };
     let there = sites.list("pack", "").await?.into_iter().map(|object| (object.name, object.bytes));
     let there: BTreeMap<_, _> = there.collect();
-    let mut packs = manifest.list.packs.iter().map(|pack| (pack::name(&pack.id), pack.bytes));
+    let mut packs = packs.iter().map(|pack| (pack::name(&pack.id), pack.bytes));
     Ok(packs.find(|(name, bytes)| there.get(name) != Some(bytes)).map(|(name, _)| name))
 }
 
@@ -321,8 +339,10 @@ impl Backups {
                 Err(_) => return Err(error),
             },
         };
-        for object in objects {
-            match read_summary(sites, seal, &object).await {
+        let read = |object| async move { read_summary(sites, seal, &object).await };
+        let mut summaries = stream::iter(objects).map(read).buffered(ASKED);
+        while let Some(summary) = summaries.next().await {
+            match summary {
                 Ok(Some(summary)) => found.readable.push(summary),
                 Ok(None) => {}
                 Err(error @ Error::Damaged { .. }) => found.unreadable.push(error),

@@ -11,9 +11,15 @@ pub struct Progress {
     pub done: AtomicU64,
     /// Bytes to do; 0 until that is known.
     pub total: AtomicU64,
+    /// Counts work that has no bytes: files that were made or synced.
+    pub steps: AtomicU64,
 }
 
 impl Progress {
+    pub(crate) fn step(&self) {
+        self.steps.fetch_add(1, Ordering::Relaxed);
+    }
+
     /// So much more is done.
     pub(crate) fn add(&self, bytes: u64) {
         self.done.fetch_add(bytes, Ordering::Relaxed);

@@ -43,6 +43,13 @@ pub struct Frame {
     pub bytes: u32,
 }
 
+impl Frame {
+    /// Its bytes in its pack.
+    pub fn range(self) -> std::ops::Range<u64> {
+        u64::from(self.at)..u64::from(self.at) + u64::from(self.bytes)
+    }
+}
+
 /// One block of a part.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Block {

@@ -80,6 +80,9 @@ fn forget() {
 struct Bench {
     server: Postgres,
     seal: Seal,
+    /// Whether pgBackRest is installed.
+    has_theirs: bool,
+    ours_first: bool,
     runtime: tokio::runtime::Runtime,
     costs: BTreeMap<(usize, &'static str, &'static str), Vec<Cost>>,
 }
@@ -109,6 +112,9 @@ impl Bench {
         size: impl Fn() -> u64,
         work: impl FnOnce(&Self),
     ) {
+        // What the one before has written is not this one's to pay for.
+        // SAFETY: it takes nothing.
+        unsafe { libc::sync() };
         forget();
         let (before, begun, spent) = (size(), Instant::now(), processor());
         work(self);
@@ -223,29 +229,40 @@ impl Bench {
         store.state().objects.clear();
     }
 
-    /// A backup upon those that are there.
-    fn next(&mut self, step: usize, theirs: bool) {
-        self.measure(step, "quorate", &self.at("ours"), Self::take);
-        if theirs {
-            let next = |it: &Self| it.pgbackrest(&it.server.data, &["backup", "--type=incr"]);
-            self.measure(step, "pgBackRest", &self.at("theirs"), next);
+    /// Measures Quorate and pgBackRest. They take turns to be first: who is pays for memory that the machine has not used yet.
+    fn both(
+        &mut self,
+        step: usize,
+        into: [&Path; 2],
+        ours: impl Fn(&Self),
+        theirs: impl Fn(&Self),
+    ) {
+        for is_ours in [self.ours_first, !self.ours_first] {
+            if is_ours {
+                self.measure(step, "quorate", into[0], &ours);
+            } else if self.has_theirs {
+                self.measure(step, "pgBackRest", into[1], &theirs);
+            }
         }
     }
 
-    fn round(&mut self, theirs: bool) {
+    /// A backup upon those that are there.
+    fn next(&mut self, step: usize, kind: &str) {
+        let theirs = |it: &Self| it.pgbackrest(&it.server.data, &["backup", kind]);
+        self.both(step, [&self.at("ours"), &self.at("theirs")], Self::take, theirs);
+    }
+
+    fn round(&mut self) {
+        self.ours_first = !self.ours_first;
         for dir in ["ours", "theirs", "copy", "lock", "to-ours", "to-theirs"] {
             let _ = std::fs::remove_dir_all(self.at(dir));
             directory(self.at(dir));
         }
-        let (ours, repository) = (self.at("ours"), self.at("theirs"));
         let (to_ours, to_theirs) = (self.at("to-ours"), self.at("to-theirs"));
-        let data = self.server.data.clone();
-        self.measure(0, "quorate", &ours, Self::take);
-        if theirs {
-            self.pgbackrest(&data, &["stanza-create"]);
-            let full = |bench: &Self| bench.pgbackrest(&data, &["backup", "--type=full"]);
-            self.measure(0, "pgBackRest", &repository, full);
+        if self.has_theirs {
+            self.pgbackrest(&self.server.data, &["stanza-create"]);
         }
+        self.next(0, "--type=full");
         let copy = self.at("copy");
         self.measure(0, "pg_basebackup", &copy, |bench| {
             let port = bench.server.port.to_string();
@@ -261,15 +278,12 @@ impl Bench {
         self.server.ask(
             "UPDATE pgbench_accounts SET abalance = abalance + 1 WHERE aid % 5500 = 0; CHECKPOINT",
         );
-        self.next(1, theirs);
-        for step in [2, 3] {
-            self.measure(step, "quorate", &to_ours, |bench| bench.restore(&to_ours));
+        self.next(1, "--type=incr");
+        for (step, how) in [(2, &["restore"][..]), (3, &["restore", "--delta"])] {
+            let theirs = |bench: &Self| bench.pgbackrest(&to_theirs, how);
+            self.both(step, [&to_ours, &to_theirs], |bench| bench.restore(&to_ours), theirs);
             spoil(&to_ours);
-            if theirs {
-                let how: &[&str] = if step == 2 { &["restore"] } else { &["restore", "--delta"] };
-                self.measure(step, "pgBackRest", &to_theirs, |bench| {
-                    bench.pgbackrest(&to_theirs, how)
-                });
+            if self.has_theirs {
                 spoil(&to_theirs);
             }
         }
@@ -334,17 +348,18 @@ fn main() {
     for sql in ["VACUUM", "CHECKPOINT"] {
         server.ask(sql);
     }
-    let theirs = Command::new("pgbackrest").arg("version").output().is_ok();
+    let has_theirs = Command::new("pgbackrest").arg("version").output().is_ok();
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    let mut bench = Bench { server, seal: Seal::new(&[7; 32]), runtime, costs: BTreeMap::new() };
+    let (seal, costs) = (Seal::new(&[7; 32]), BTreeMap::new());
+    let mut bench = Bench { server, seal, has_theirs, ours_first: false, runtime, costs };
     quorate_backup::spare_memory();
     if !arguments.iter().any(|argument| argument == "--only-s3") {
-        (0..rounds).for_each(|_| bench.round(theirs));
+        (0..rounds).for_each(|_| bench.round());
         let to = ["-h", "127.0.0.1", "-p", &port, "-U", "postgres"];
         let load = ["-n", "-c", "8", "-T", &number("--load", 60).to_string(), "postgres"];
         run("pgbench", &[&to[..], &load].concat());
         bench.server.ask("CHECKPOINT");
-        bench.next(5, theirs);
+        bench.next(5, "--type=incr");
     }
     if Command::new("barman-cloud-backup").arg("--version").output().is_ok() {
         (0..rounds).for_each(|_| bench.round_in_store());
@@ -357,7 +372,7 @@ fn main() {
     for ((_, step, who), costs) in &mut bench.costs {
         let mut median = |of: fn(&Cost) -> f64| {
             costs.sort_by(|a, b| of(a).total_cmp(&of(b)));
-            of(&costs[costs.len() / 2])
+            of(&costs[costs.len() / 2]).midpoint(of(&costs[(costs.len() - 1) / 2]))
         };
         let (seconds, processor) = (median(|c| c.seconds), median(|c| c.processor));
         let written = median(|c| c.bytes as f64) / f64::from(1 << 20);

@@ -25,9 +25,9 @@ pub(super) struct Survey {
     trials: Vec<Trial>,
     reach: Option<Reach>,
     key_exported: bool,
-    /// Since when another member takes a backup.
+    /// When another member has said that it takes a backup.
     taking: Option<WallMillis>,
-    /// Since when another member tries a restore.
+    /// The same of a restore that it tries.
     trying: Option<WallMillis>,
 }
 
@@ -40,8 +40,8 @@ impl Survey {
             trials: trial::read(&place.sites, &place.seal).await?,
             reach: there.reach().await?,
             key_exported: place.keys.are_exported(&there.sites).await?,
-            taking: Work::Backup.of_others(&member, &place).await?,
-            trying: Work::Trial.of_others(&member, &place).await?,
+            taking: Work::Backup.of_others(&member.name, &place.sites).await?,
+            trying: Work::Trial.of_others(&member.name, &place.sites).await?,
         })
     }
 }

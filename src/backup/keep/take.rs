@@ -1,8 +1,10 @@
 //! A base backup of a member now, whoever wants it.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_domain::types::WallMillis;
 use quorate_postgres::connect::{self, Connection};
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
@@ -11,11 +13,15 @@ use super::{ANSWER, Member, Place, Plan, due};
 use crate::base::{self, Backups, Progress};
 use crate::log::now;
 use crate::restore::{Target, choose};
-use crate::{Error, trial};
+use crate::{Error, Sites, trial};
 
 /// How long the log may take to the sites, and how often is looked. It leaves every second.
 const LOG: Duration = Duration::from_secs(60);
 const LOG_AGAIN: Duration = Duration::from_millis(500);
+/// How often whoever works says so anew.
+const RENEW: Duration = Duration::from_secs(300);
+/// A mark that is older was left by somebody who was killed. Clocks may be a quarter of an hour apart.
+const STALE: Duration = Duration::from_secs(25 * 60);
 
 /// What a member does that no other has to do at the same time. It says so at the sites.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,36 +40,68 @@ impl Work {
         }
     }
 
-    /// Says that this member does it from now on.
+    /// Does it, and says so at the sites for as long as that takes.
     ///
     /// # Errors
-    /// No site takes it.
-    pub async fn begin(self, member: &Member, place: &Place) -> Result<(), Error> {
-        let name = format!("{}/{}", self.folder(), due::name(&member.name, now()));
-        place.sites.create(&name, bytes::Bytes::from_static(b"\n")).await
+    /// No site hears of it. It is not done then.
+    pub async fn does<T>(
+        self,
+        member: &str,
+        sites: &Sites,
+        work: impl Future<Output = T>,
+    ) -> Result<T, Error> {
+        self.mark(member, sites).await?;
+        let done = tokio::select! {
+            done = work => done,
+            never = self.renew(member, sites) => match never {},
+        };
+        self.unmark(member, sites, None).await;
+        Ok(done)
     }
 
-    /// Says that it does so no more. Marks of earlier runs that were killed go as well.
-    pub async fn end(self, member: &Member, place: &Place) {
-        let place = place.available();
-        let marks = place.sites.list(self.folder(), "").await.unwrap_or_default().into_iter();
-        let own = |name: &String| due::mark(name).is_some_and(|(who, _)| who == member.name);
-        let marks: Vec<_> = marks.map(|object| object.name).filter(own).collect();
-        if let Err(error) = place.sites.remove(&marks).await {
-            warn!(%error, "a mark stays: the next time may come a day late");
+    async fn renew(self, member: &str, sites: &Sites) -> Infallible {
+        loop {
+            sleep(RENEW).await;
+            match self.mark(member, sites).await {
+                Ok(name) => self.unmark(member, sites, Some(&name)).await,
+                Err(error) => warn!(%error, "another member may begin the same work"),
+            }
         }
     }
 
-    /// Since when another member has done it, if one does.
+    async fn mark(self, member: &str, sites: &Sites) -> Result<String, Error> {
+        let name = format!("{}/{}", self.folder(), due::name(member, now()));
+        sites.create(&name, bytes::Bytes::from_static(b"\n")).await.map(|()| name)
+    }
+
+    /// Removes the marks of this member but one, and those that are nobody's.
+    async fn unmark(self, member: &str, sites: &Sites, stays: Option<&str>) {
+        let sites = sites.available();
+        let marks = sites.list(self.folder(), "").await.unwrap_or_default().into_iter();
+        let goes = |name: &String| {
+            let is_over = |(who, at)| who == member || is_stale(at);
+            Some(name.as_str()) != stays && due::mark(name).is_some_and(is_over)
+        };
+        let marks: Vec<_> = marks.map(|object| object.name).filter(goes).collect();
+        if let Err(error) = sites.remove(&marks).await {
+            warn!(%error, "a mark stays: the next time may come some minutes late");
+        }
+    }
+
+    /// When another member has last said that it does it, if one does.
     pub(super) async fn of_others(
         self,
-        member: &Member,
-        place: &Place,
-    ) -> Result<Option<quorate_domain::types::WallMillis>, Error> {
-        let marks = place.sites.available().list(self.folder(), "").await?;
+        member: &str,
+        sites: &Sites,
+    ) -> Result<Option<WallMillis>, Error> {
+        let marks = sites.available().list(self.folder(), "").await?;
         let marks = marks.iter().filter_map(|object| due::mark(&object.name));
-        Ok(marks.filter(|(who, _)| *who != member.name).map(|(_, since)| since).max())
+        Ok(marks.filter(|(who, at)| *who != member && !is_stale(*at)).map(|(_, at)| at).max())
     }
+}
+
+fn is_stale(mark: WallMillis) -> bool {
+    Duration::from_millis(now().0.saturating_sub(mark.0)) > STALE
 }
 
 /// Takes a base backup of a member now.
@@ -82,9 +120,6 @@ pub async fn take(
     let trials = trial::read(&place.sites, &place.seal).await?;
     let backups = Backups::read(&place.sites, &place.seal).await?;
     let anew = trial::judge(&trials, backups.newest(), None).anew;
-    Work::Backup.begin(member, place).await?;
-    let connection = Connection::open(&member.server, ANSWER).await.map_err(lost)?;
-    let (client, driver) = connection.into_client();
     let job = base::Job {
         data: member.data.clone(),
         label: format!("quorate {}", member.name),
@@ -94,10 +129,12 @@ pub async fn take(
         read_all: false,
         anew,
     };
-    let taken = base::take(&job, client, &place.sites, &place.seal, progress).await;
-    drop(driver);
-    Work::Backup.end(member, place).await;
-    let summary = taken?;
+    let taken = async {
+        let connection = Connection::open(&member.server, ANSWER).await.map_err(lost)?;
+        let (client, _driver) = connection.into_client();
+        base::take(&job, client, &place.sites, &place.seal, progress).await
+    };
+    let summary = Work::Backup.does(&member.name, &place.sites, taken).await??;
     info!(
         cluster = member.cluster,
         id = summary.id,
@@ -126,5 +163,30 @@ pub async fn log_arrives(place: &Place, backup: &base::Summary) -> Result<bool, 
             return Ok(false);
         }
         sleep(LOG_AGAIN).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn work_is_told_while_it_lasts_and_a_lost_node_is_soon_forgotten() {
+        let dir = tempfile::tempdir().unwrap();
+        let sites = Sites::directory(dir.path()).unwrap();
+        let others = async || Work::Backup.of_others("b", &sites).await.unwrap();
+        let marks = async || sites.list("busy", "").await.unwrap();
+        let hour_ago = due::name("lost", WallMillis(now().0 - 3_600_000));
+        sites.create(&format!("busy/{hour_ago}"), "\n".into()).await.unwrap();
+        assert_eq!(others().await, None);
+        let work = async {
+            let first = others().await.unwrap();
+            // Marks have the time of the wall, which does not pause.
+            while now() <= first {}
+            sleep(RENEW + RENEW / 2).await;
+            assert!(others().await > Some(first) && marks().await.len() == 1);
+        };
+        Work::Backup.does("a", &sites, work).await.unwrap();
+        assert_eq!(marks().await, []);
     }
 }

@@ -6,7 +6,6 @@ use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-use quorate_domain::lineage::Lineage;
 use quorate_domain::types::{Lsn, Timeline, WallMillis};
 use quorate_postgres::history::{self, History};
 use quorate_postgres::wal::Segment;
@@ -21,19 +20,6 @@ use crate::{Error, Seal, Sites};
 const AHEAD: u64 = 4;
 /// How often pieces are looked for anew: one that was replaced by a larger one after the list was made is gone.
 const LOOKS: usize = 3;
-
-/// How far the log of a timeline and its ancestors goes without a gap.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Reach {
-    /// The epochs, with that of the timeline last.
-    pub lineage: Lineage,
-    /// Its first position.
-    pub from: Lsn,
-    /// The first position behind it.
-    pub to: Lsn,
-    /// When the last of it was written, at the latest.
-    pub until: WallMillis,
-}
 
 /// Gives a recovery the log of one lineage, and no other.
 #[derive(Debug)]
@@ -59,6 +45,8 @@ struct Way {
     seal: Seal,
     history: History,
     segment_bytes: u64,
+    /// Nothing behind it is read.
+    cut: Lsn,
 }
 
 impl Gatherer {
@@ -74,8 +62,15 @@ impl Gatherer {
         spool: PathBuf,
     ) -> Result<Self, Error> {
         let history = super::ancestry(&sites, timeline).await?;
-        let way = Way { sites, seal, history, segment_bytes };
+        let way = Way { sites, seal, history, segment_bytes, cut: Lsn(u64::MAX) };
         Ok(Self { way, spool, ahead: BTreeMap::new(), open: None })
+    }
+
+    /// The same for a log that is taken to end at a gap: see [`super::Reach::cut`].
+    #[must_use]
+    pub fn cut_at(mut self, cut: Option<Lsn>) -> Self {
+        self.way.cut = cut.unwrap_or(Lsn(u64::MAX));
+        self
     }
 
     /// The timeline by which a recovery asks for the segment of this number first.
@@ -230,7 +225,7 @@ impl Way {
     ) -> Result<Option<Lsn>, Error> {
         let Some(cut) = self.end(segment.timeline) else { return Ok(None) };
         let start = segment.start(self.segment_bytes);
-        let end = Lsn(start.0 + self.segment_bytes).min(cut);
+        let end = Lsn(start.0 + self.segment_bytes).min(cut).min(self.cut);
         if end <= from {
             return Ok(None);
         }
@@ -303,67 +298,5 @@ pub(super) async fn read(
     match time.filter(|_| content.len() == length) {
         Some(time) => Ok(Some((WallMillis(time), content.split_off(TIME_BYTES)))),
         None => Err(Error::Damaged { name, why: "it is too short".to_owned() }),
-    }
-}
-
-impl Reach {
-    /// The timeline on which it ends.
-    pub fn timeline(&self) -> Timeline {
-        self.lineage.last().map_or(Timeline(1), |last| last.epoch.timeline())
-    }
-
-    /// The log that leads to the end of a timeline: as much of it as has no gap before that. `None` if there is none.
-    ///
-    /// # Errors
-    /// Not every site answers, or something there is damaged.
-    pub async fn of(sites: &Sites, seal: &Seal, timeline: Timeline) -> Result<Option<Self>, Error> {
-        let history = super::ancestry(sites, timeline).await?;
-        let lineage = history.lineage();
-        let pieces = pieces(sites, timeline).await?;
-        let Some(last) = pieces.iter().max_by_key(|piece| piece.to) else { return Ok(None) };
-        let until = read(sites, seal, last).await?.map_or(WallMillis(0), |(time, _)| time);
-        let (to, mut from) = (last.to, begins(&pieces, last.to));
-        for entry in history.entries.iter().rev() {
-            if from > entry.end {
-                break;
-            }
-            let before = self::pieces(sites, entry.timeline).await?;
-            // The first segment of a timeline has the end of its parent, which may be nowhere else.
-            let needed = if without(Mutant::EndOfParentNeeded) { entry.end } else { from };
-            from = from.min(begins(&before, needed));
-        }
-        Ok(Some(Self { lineage, from, to, until }))
-    }
-}
-
-async fn pieces(sites: &Sites, timeline: Timeline) -> Result<Vec<Piece>, Error> {
-    super::pieces(sites, &format!("{LOG}/{:08X}", timeline.0)).await
-}
-
-/// From where on there is no gap before `end`.
-fn begins(pieces: &[Piece], end: Lsn) -> Lsn {
-    let mut all: Vec<_> = pieces.iter().collect();
-    all.sort_by_key(|piece| std::cmp::Reverse(piece.to));
-    all.iter().fold(end, |at, piece| if piece.to >= at { at.min(piece.from) } else { at })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn what_has_no_gap_before_an_end() {
-        let piece = |from, to| Piece {
-            timeline: Timeline(1),
-            from: Lsn(from),
-            to: Lsn(to),
-            writer: "w".to_owned(),
-        };
-        let all = [piece(0, 10), piece(12, 20), piece(15, 30), piece(30, 31), piece(30, 40)];
-        assert_eq!(begins(&all, Lsn(40)), Lsn(12));
-        assert_eq!(begins(&all, Lsn(35)), Lsn(12));
-        assert_eq!(begins(&all, Lsn(10)), Lsn(0));
-        assert_eq!(begins(&all, Lsn(11)), Lsn(11));
-        assert_eq!(begins(&[], Lsn(7)), Lsn(7));
     }
 }

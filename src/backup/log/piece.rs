@@ -72,11 +72,14 @@ impl Piece {
 /// The pieces that have the log from `from` on without a gap, up to `to` at most, and the part of each that counts.
 /// Every piece is of the same timeline.
 pub(super) fn chain(pieces: &[Piece], from: Lsn, to: Lsn) -> Vec<(&Piece, Range<Lsn>)> {
-    let mut chain = Vec::new();
-    let mut at = from;
+    let mut sorted: Vec<_> = pieces.iter().collect();
+    sorted.sort_by_key(|piece| piece.from);
+    let (mut sorted, mut chain, mut at) = (sorted.into_iter().peekable(), Vec::new(), from);
     while at < to {
-        let next = pieces.iter().filter(|piece| piece.from <= at && at < piece.to);
-        let Some(next) = next.max_by_key(|piece| piece.to) else { break };
+        // Those that began before the last link end before its end.
+        let begun = std::iter::from_fn(|| sorted.next_if(|piece| piece.from <= at));
+        let next = begun.max_by_key(|piece| piece.to).filter(|piece| at < piece.to);
+        let Some(next) = next else { break };
         let end = next.to.min(to);
         chain.push((next, at..end));
         at = end;

@@ -25,6 +25,8 @@ use crate::{Error, Seal, Sites};
 
 /// Bytes of a page of the log. It is a compile-time option of PostgreSQL that no package changes.
 const PAGE_BYTES: usize = 8192;
+/// From so many pieces of a slice on the small ones are made one. A quiet cluster sends one a second, for days.
+const PARTS_MAX: usize = if cfg!(test) { 4 } else { 64 };
 /// Before the log itself a piece has the time at which it was read.
 pub(super) const TIME_BYTES: usize = 8;
 
@@ -162,7 +164,8 @@ impl Shipper {
         }
         let end = above(from, SLICE_BYTES);
         // Once the slice is whole one piece takes the place of all, where its beginning is there as well.
-        let begin = self.parts.first().filter(|_| flushed >= end).map_or(from, |piece| piece.from);
+        let first = if flushed >= end { self.parts.first() } else { self.first_small(flushed) };
+        let begin = first.map_or(from, |piece| piece.from);
         let Some(piece) = self.send(begin, end.min(flushed)).await? else {
             self.parts.clear();
             // Segments may be smaller than a slice, and those that were sent are not kept.
@@ -172,12 +175,12 @@ impl Shipper {
             return Ok(());
         };
         self.until = piece.to;
-        if flushed < end {
-            self.parts.push(piece);
-            return Ok(());
+        let old = self.parts.extract_if(.., |part| piece.holds(part));
+        let names: Vec<_> = old.filter(|part| *part != piece).map(|part| part.name()).collect();
+        match flushed < end {
+            true => self.parts.push(piece),
+            false => self.parts.clear(),
         }
-        let old: Vec<_> = self.parts.drain(..).filter(|part| piece.holds(part)).collect();
-        let names: Vec<_> = old.iter().filter(|part| **part != piece).map(Piece::name).collect();
         if !names.is_empty() {
             // What stays behind costs room and nothing else.
             if let Err(error) = self.sites.remove(&names).await {
@@ -185,6 +188,13 @@ impl Shipper {
             }
         }
         Ok(())
+    }
+
+    /// From which piece on all are sent again as one, if there are too many: the first that is no larger than all behind
+    /// it. So few stay, and a byte is sent again only into a piece that is far larger.
+    fn first_small(&self, flushed: Lsn) -> Option<&Piece> {
+        let is_small = |part: &&Piece| part.bytes() <= flushed.0.saturating_sub(part.to.0);
+        self.parts.iter().find(is_small).filter(|_| self.parts.len() >= PARTS_MAX)
     }
 
     /// The next of the log is gone here: notes the gap, and goes on with what is there before `flushed`.

@@ -1,5 +1,7 @@
 //! Which backup serves a target, and what can be reached. Pure: told what backups there are, and how far the log goes.
 
+use std::collections::BTreeSet;
+
 use quorate_domain::lineage::Relation;
 use quorate_domain::types::{Lsn, WallMillis};
 
@@ -14,6 +16,13 @@ pub struct Window {
     pub positions: (Lsn, Lsn),
     /// The first moment and the last one.
     pub times: (WallMillis, WallMillis),
+}
+
+impl std::fmt::Display for Window {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let ((from, to), (first, last)) = (self.times, self.positions);
+        write!(f, "from {} to {} ({first} to {last})", recovery::time(from), recovery::time(to))
+    }
 }
 
 /// A target and the backup that leads to it.
@@ -38,15 +47,14 @@ pub enum Refusal {
     },
     /// It lies outside.
     #[error(
-        "{target} cannot be reached: from {} to {} can, which is {} to {}",
-        recovery::time(window.times.0), recovery::time(window.times.1),
-        window.positions.0, window.positions.1
+        "{target} cannot be reached: everything {} can",
+        windows.iter().map(Window::to_string).collect::<Vec<_>>().join(", and ")
     )]
     Outside {
         /// What was wanted.
         target: String,
-        /// What can be reached.
-        window: Window,
+        /// What can be reached: more than one where the log has gaps.
+        windows: Vec<Window>,
     },
 }
 
@@ -60,15 +68,56 @@ pub fn choose<'a>(
     reach: &Reach,
     target: &Target,
 ) -> Result<Choice<'a>, Refusal> {
+    let (reach, doubted) = (std::slice::from_ref(reach), &BTreeSet::new());
+    find(backups, reach, target, doubted).map(|(choice, _)| choice)
+}
+
+/// The same in a log with gaps, whose newest part comes first: the newest in which the target can lie, and the choice
+/// there. A backup that is `doubted` serves only where no other does.
+///
+/// # Errors
+/// None leads there.
+pub fn find<'a, 'r>(
+    backups: &'a [Summary],
+    log: &'r [Reach],
+    target: &Target,
+    doubted: &BTreeSet<String>,
+) -> Result<(Choice<'a>, &'r Reach), Refusal> {
+    let found = |reach| Some((within(backups, reach, target, doubted)?, reach));
+    log.iter().find_map(found).ok_or_else(|| {
+        let windows: Vec<_> = windows(backups, log).map(|(window, _)| window).collect();
+        let epoch = log.first().map_or(0, |reach| reach.timeline().epoch().0);
+        match windows.is_empty() {
+            true => Refusal::Nothing { epoch },
+            false => Refusal::Outside { target: named(target), windows },
+        }
+    })
+}
+
+/// All that can be reached, each with its part of the log.
+pub fn windows<'r>(
+    backups: &[Summary],
+    log: &'r [Reach],
+) -> impl Iterator<Item = (Window, &'r Reach)> {
+    let window = |reach| within(backups, reach, &Target::Latest, &BTreeSet::new());
+    log.iter().filter_map(move |reach| Some((window(reach)?.window, reach)))
+}
+
+fn within<'a>(
+    backups: &'a [Summary],
+    reach: &Reach,
+    target: &Target,
+    doubted: &BTreeSet<String>,
+) -> Option<Choice<'a>> {
     let mut usable: Vec<&Summary> = backups.iter().filter(|backup| leads(backup, reach)).collect();
     usable.sort_by_key(|backup| (backup.stop, backup.ended));
-    let (Some(first), Some(last)) = (usable.first(), usable.last()) else {
-        return Err(Refusal::Nothing { epoch: reach.lineage.last().map_or(0, |e| e.epoch.0) });
-    };
+    let (first, last) = (usable.first()?, usable.last()?);
     let window = Window {
         positions: (first.stop, reach.to),
         times: (first.ended, reach.until.max(first.ended)),
     };
+    let trust = |backup: &Summary| (backup.is_good(), !doubted.contains(&backup.id));
+    let oldest = usable.iter().find(|backup| !doubted.contains(&backup.id)).unwrap_or(first);
     let is_before = |backup: &&&Summary| match target {
         Target::Latest => true,
         Target::Time(at) => backup.ended <= *at && *at <= window.times.1,
@@ -76,13 +125,11 @@ pub fn choose<'a>(
         // Whatever began later ended later as well.
         Target::Transaction(id) => backup.next_xid <= whole(*id, first.next_xid, last.next_xid),
         // Nobody knows where it lies: what comes first has it behind itself.
-        Target::Name(_) => backup.stop == first.stop,
+        Target::Name(_) => backup.stop == oldest.stop,
     };
-    let good = usable.iter().filter(is_before).rfind(|backup| backup.is_good());
-    match good.or_else(|| usable.iter().rfind(is_before)) {
-        Some(backup) => Ok(Choice { backup, window }),
-        None => Err(Refusal::Outside { target: named(target), window }),
-    }
+    // Of those that are trusted alike the last one.
+    let backup = usable.iter().filter(is_before).max_by_key(|backup| trust(backup))?;
+    Some(Choice { backup, window })
 }
 
 /// A transaction with the count of wraparounds above it, as backups know theirs: `first` and `last` are those of the oldest
@@ -144,11 +191,41 @@ mod tests {
         }
     }
 
+    fn reach(lineage: Lineage, from: u64, to: u64) -> Reach {
+        Reach { lineage, from: Lsn(from), to: Lsn(to), until: WallMillis(to), is_cut: false }
+    }
+
+    #[test]
+    fn what_lies_before_a_gap_can_be_reached() {
+        let first = Lineage::root(Epoch(1));
+        let before = Reach { is_cut: true, ..reach(first.clone(), 50, 250) };
+        let log = [reach(first.with(Epoch(2), Lsn(320)), 300, 500), before];
+        let backups = [backup("a", 1, 100), backup("b", 1, 200), backup("c", 2, 400)];
+        let found = |backups, target, doubted: &[&str]| {
+            let doubted = doubted.iter().map(|id| (*id).to_owned()).collect();
+            let (choice, reach) = find(backups, &log, &target, &doubted)?;
+            Ok::<_, Refusal>((choice.backup.id.as_str(), reach.cut()))
+        };
+        let (time, gap) = (|at| Target::Time(WallMillis(at)), Some(Lsn(250)));
+        assert_eq!(found(&backups, Target::Latest, &[]), Ok(("c", None)));
+        assert_eq!(found(&backups, time(150), &[]), Ok(("a", gap)));
+        assert_eq!(found(&backups, Target::Lsn(Lsn(240)), &[]), Ok(("b", gap)));
+        assert_eq!(found(&backups, Target::Transaction(240), &[]), Ok(("b", gap)));
+        let refused = found(&backups, time(350), &[]).unwrap_err().to_string();
+        assert!(refused.contains("(0/190 to 0/1F4), and from"), "{refused}");
+        // The nodes were lost before a backup led over the gap.
+        assert_eq!(found(&backups[..2], Target::Latest, &[]), Ok(("b", gap)));
+        // Doubt costs a longer replay, and never a commit.
+        assert_eq!(found(&backups[..2], Target::Latest, &["b"]), Ok(("a", gap)));
+        assert_eq!(found(&backups, Target::Latest, &["c"]), Ok(("c", None)));
+        assert_eq!(found(&backups[..2], Target::Name("x".to_owned()), &["a"]), Ok(("b", gap)));
+    }
+
     #[test]
     fn the_lower_half_names_a_transaction_after_a_wraparound() {
         const ROUND: u64 = 1 << 32;
         let lineage = Lineage::root(Epoch(1));
-        let reach = Reach { lineage, from: Lsn(50), to: Lsn(500), until: WallMillis(500) };
+        let reach = reach(lineage, 50, 500);
         let backups = [("a", 100, 2 * ROUND - 50), ("b", 200, 2 * ROUND + 50)]
             .map(|(id, stop, next_xid)| Summary { next_xid, ..backup(id, 1, stop) });
         let cases = [
@@ -168,7 +245,7 @@ mod tests {
     #[test]
     fn the_nearest_backup_on_the_way_serves() {
         let lineage = Lineage::root(Epoch(1)).with(Epoch(2), Lsn(250));
-        let reach = Reach { lineage, from: Lsn(50), to: Lsn(500), until: WallMillis(500) };
+        let reach = reach(lineage, 50, 500);
         let spoiled = Summary { damaged: vec!["page 1 of x".to_owned()], ..backup("f", 2, 450) };
         let backups = [
             backup("a", 1, 40),

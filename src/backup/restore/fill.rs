@@ -1,30 +1,28 @@
-//! The threads that fetch what is not there yet.
+//! The threads that write what is not there yet.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
-use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use bytes::Bytes;
 use quorate_postgres::os_user::{OsUser, humble};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
+use super::fetch::{Fetched, Frames};
 use super::place::{self, Place};
 use super::{Error, Job, acting};
 use crate::base::known::Shelf;
 use crate::base::manifest::{Kind, Manifest};
 use crate::base::pace::{Pace, Progress};
 use crate::base::pack::{self, Contents};
-use crate::base::part::{self, BLOCK, Frame, PART, Part};
+use crate::base::part::{self, BLOCK, Block, Frame, PART, Part};
 use crate::{Seal, Sites};
 
 /// Bytes of files that are done at a time: so much can be in one pack.
 const BATCH: u64 = 64 << 20;
-/// What lies between two frames is read with them, up to so many bytes: a question costs more.
-const GAP: u32 = 64 << 10;
 
 /// A part that is to be written: of which entry, the how many-th, and which list of its pack has it.
 #[derive(Clone, Copy)]
@@ -38,8 +36,19 @@ struct Wanted {
 struct Batch {
     pack: u32,
     parts: Vec<Wanted>,
-    /// Whether these are all parts of the pack that are wanted.
-    all: bool,
+}
+
+/// A part, and which of its blocks are not there yet.
+struct Lacking {
+    wanted: Wanted,
+    part: Part,
+    blocks: Vec<bool>,
+}
+
+impl Lacking {
+    fn blocks(&self) -> impl Iterator<Item = (usize, &Block)> {
+        self.part.blocks.iter().enumerate().filter(|(nth, _)| self.blocks[*nth])
+    }
 }
 
 struct Fill {
@@ -148,32 +157,19 @@ fn batches(manifest: &Manifest) -> Vec<Batch> {
             (manifest.list.entries[part.entry as usize].bytes() - offset).min(PART as u64)
         };
         let (mut some, mut bytes) = (Vec::new(), 0);
-        let before = batches.len();
         for part in parts {
             bytes += length(&part);
             some.push(part);
             if bytes >= BATCH {
-                batches.push(Batch { pack, parts: std::mem::take(&mut some), all: false });
+                batches.push(Batch { pack, parts: std::mem::take(&mut some) });
                 bytes = 0;
             }
         }
         if !some.is_empty() {
-            batches.push(Batch { pack, parts: some, all: batches.len() == before });
+            batches.push(Batch { pack, parts: some });
         }
     }
     batches
-}
-
-/// Neighbouring frames as the ranges that they are read in.
-fn ranges(frames: &[Frame]) -> Vec<(Range<u64>, &[Frame])> {
-    let near = |a: &Frame, b: &Frame| {
-        a.pack == b.pack && b.at.saturating_sub(a.at.saturating_add(a.bytes)) <= GAP
-    };
-    let range = |some: &[Frame]| {
-        let (first, last) = (some.first()?, some.last()?);
-        Some(u64::from(first.at)..u64::from(last.at) + u64::from(last.bytes))
-    };
-    frames.chunk_by(near).filter_map(|some| Some((range(some)?, some))).collect()
 }
 
 impl Fill {
@@ -188,112 +184,115 @@ impl Fill {
         let pack = &self.manifest.list.packs[batch.pack as usize];
         let contents = self.shelf.get(&self.sites, &self.seal, pack);
         let contents = self.runtime.block_on(contents)?;
-        // A pack of which most is wanted is read at once.
-        let new = batch.parts.iter().all(|part| !self.place.old.contains(&part.entry));
-        let most = batch.parts.len() * 2 > contents.len() as usize;
-        let whole = match batch.all && new && most {
-            true => {
-                let end = pack.contents.unwrap_or(pack.bytes);
-                Some(self.runtime.block_on(pack::read(&self.sites, &pack.id, 0..end, Ok))?)
+        // Neighbouring parts have neighbouring frames, in each of the packs that the days have left.
+        let (mut some, mut frames) = (Vec::new(), Frames::default());
+        for (nth, wanted) in batch.parts.iter().enumerate() {
+            let lacking = self.lacking(*wanted, &contents)?;
+            lacking.blocks().for_each(|(_, block)| frames.add(block.frame));
+            some.push(lacking);
+            if frames.is_full() || nth + 1 == batch.parts.len() {
+                let frames = std::mem::take(&mut frames);
+                let fetched = self.runtime.block_on(frames.fetch(&self.sites, &contents.packs))?;
+                some.drain(..).try_for_each(|part| self.write(&part, &contents, &fetched))?;
             }
-            false => None,
-        };
-        for part in &batch.parts {
-            if self.stop.load(Ordering::Relaxed) {
-                return Err(Error::Stopped);
-            }
-            self.part(*part, &contents, whole.as_ref())?;
         }
         Ok(())
     }
 
-    /// Writes what a part has not yet.
-    fn part(
-        &self,
-        wanted: Wanted,
-        contents: &Contents,
-        whole: Option<&Bytes>,
-    ) -> Result<(), Error> {
-        let part = contents.part(wanted.list)?;
-        self.pace.wait(part.bytes.into());
+    /// The file of a part, where that begins, and its name.
+    fn open(&self, wanted: Wanted) -> Result<(File, u64, PathBuf), Error> {
+        if self.stop.load(Ordering::Relaxed) {
+            return Err(Error::Stopped);
+        }
         let path = self.place.path(&self.manifest.list.entries[wanted.entry as usize]);
         // Sites are never asked with the rights of that user: the runtime would make threads that keep them.
         let open = || {
             let file = OpenOptions::new().read(true).write(true).open(&path);
             file.map_err(Error::at(&path))
         };
-        let file = acting(self.user.as_ref(), &path, open);
-        let (file, offset) = (file?, u64::from(wanted.nth) * PART as u64);
-        let mut content = vec![0; part.bytes as usize];
-        let mut lacks = vec![true; part.blocks.len()];
+        let file = acting(self.user.as_ref(), &path, open)?;
+        Ok((file, u64::from(wanted.nth) * PART as u64, path))
+    }
+
+    /// Looks what a part has not yet.
+    fn lacking(&self, wanted: Wanted, contents: &Contents) -> Result<Lacking, Error> {
+        let part = contents.part(wanted.list)?;
+        let mut blocks = vec![true; part.blocks.len()];
         if self.place.old.contains(&wanted.entry) {
+            self.pace.wait(part.bytes.into());
+            let (file, offset, path) = self.open(wanted)?;
+            let mut content = vec![0; part.bytes as usize];
             file.read_exact_at(&mut content, offset).map_err(Error::at(&path))?;
-            for (lacks, (old, block)) in
-                lacks.iter_mut().zip(content.chunks(BLOCK).zip(&part.blocks))
-            {
+            let both = content.chunks(BLOCK).zip(&part.blocks);
+            for (lacks, (old, block)) in blocks.iter_mut().zip(both) {
                 *lacks = part::id(old) != block.id;
             }
         }
-        self.fetch(&part, &lacks, &mut content, contents, whole)?;
-        let mut at = 0;
-        for some in lacks.chunk_by(|a, b| a == b) {
-            let range = at * BLOCK..content.len().min((at + some.len()) * BLOCK);
-            if some[0] {
-                let to = offset + range.start as u64;
-                file.write_all_at(&content[range], to).map_err(Error::at(&path))?;
-            }
-            at += some.len();
+        Ok(Lacking { wanted, part, blocks })
+    }
+
+    /// Writes that.
+    fn write(
+        &self,
+        lacking: &Lacking,
+        contents: &Contents,
+        fetched: &Fetched,
+    ) -> Result<(), Error> {
+        let bytes = lacking.part.bytes;
+        if !self.place.old.contains(&lacking.wanted.entry) {
+            self.pace.wait(bytes.into());
         }
-        begin_sync(&file);
-        self.progress.add(part.bytes.into());
+        if lacking.blocks.contains(&true) {
+            let (file, offset, path) = self.open(lacking.wanted)?;
+            let content = self.content(lacking, contents, fetched)?;
+            let mut at = 0;
+            for some in lacking.blocks.chunk_by(|a, b| a == b) {
+                let range = at * BLOCK..content.len().min((at + some.len()) * BLOCK);
+                if some[0] {
+                    let to = offset + range.start as u64;
+                    file.write_all_at(&content[range], to).map_err(Error::at(&path))?;
+                }
+                at += some.len();
+            }
+            begin_sync(&file);
+        }
+        self.progress.add(bytes.into());
         Ok(())
     }
 
-    /// Puts the blocks that are lacking into `content`.
-    fn fetch(
+    /// The blocks that are lacking, each in its place.
+    fn content(
         &self,
-        part: &Part,
-        lacks: &[bool],
-        content: &mut [u8],
+        lacking: &Lacking,
         contents: &Contents,
-        whole: Option<&Bytes>,
-    ) -> Result<(), Error> {
-        let lacking = || (0..).zip(&part.blocks).zip(lacks).filter(|(_, lacks)| **lacks);
-        let mut blocks: BTreeMap<Frame, Vec<(usize, usize)>> = BTreeMap::new();
-        for ((to, block), _) in lacking() {
-            blocks.entry(block.frame).or_default().push((block.nth as usize, to));
+        fetched: &Fetched,
+    ) -> Result<Vec<u8>, Error> {
+        let mut frames: BTreeMap<Frame, Vec<(usize, usize)>> = BTreeMap::new();
+        for (to, block) in lacking.blocks() {
+            frames.entry(block.frame).or_default().push((block.nth as usize, to));
         }
-        let frames: Vec<Frame> = blocks.keys().copied().collect();
-        for (range, frames) in ranges(&frames) {
-            let id = &contents.packs[frames[0].pack as usize];
-            let begin = range.start;
-            let open = |sealed: Bytes| -> Result<Vec<Vec<u8>>, crate::Error> {
-                let open = |frame: &Frame| {
-                    let at = (u64::from(frame.at) - begin) as usize;
-                    pack::open(&self.seal, id, *frame, &sealed[at..at + frame.bytes as usize])
-                };
-                frames.iter().map(open).collect()
-            };
-            let there =
-                whole.filter(|whole| frames[0].pack == 0 && range.end <= whole.len() as u64);
-            let there = there.map(|w| open(w.slice(begin as usize..range.end as usize)));
-            let plain = match there {
+        let mut content = vec![0; lacking.part.bytes as usize];
+        for (frame, blocks) in frames {
+            let id = &contents.packs[frame.pack as usize];
+            let open = |sealed: &[u8]| pack::open(&self.seal, id, frame, sealed);
+            let plain = match fetched.get(frame).map(open) {
                 Some(Ok(plain)) => plain,
                 // Another site may have it undamaged.
-                _ => self.runtime.block_on(pack::read(&self.sites, id, range, open))?,
-            };
-            for (frame, plain) in frames.iter().zip(plain) {
-                for (from, to) in &blocks[frame] {
-                    let length = BLOCK.min(content.len() - to * BLOCK);
-                    let from = plain.get(from * BLOCK..from * BLOCK + length).ok_or_else(|| {
-                        let why = "it has fewer blocks than its list says".to_owned();
-                        crate::Error::Damaged { name: pack::name(id), why }
-                    })?;
-                    content[to * BLOCK..][..length].copy_from_slice(from);
+                _ => {
+                    let again = pack::read(&self.sites, id, frame.range(), |sealed| open(&sealed));
+                    self.runtime.block_on(again)?
                 }
+            };
+            for (from, to) in blocks {
+                let length = BLOCK.min(content.len() - to * BLOCK);
+                let from = plain.get(from * BLOCK..from * BLOCK + length).ok_or_else(|| {
+                    let why = "it has fewer blocks than its list says".to_owned();
+                    crate::Error::Damaged { name: pack::name(id), why }
+                })?;
+                content[to * BLOCK..][..length].copy_from_slice(from);
             }
         }
-        Ok(())
+        Ok(content)
     }
 
     /// Syncs files until none is left.
@@ -309,6 +308,7 @@ impl Fill {
             }
             if matches!(entry.kind, Kind::File { .. }) {
                 place::sync(&self.place.path(entry))?;
+                self.progress.step();
             }
         }
         Ok(())

@@ -11,6 +11,7 @@ use quorate_host::disk::space;
 use quorate_postgres::outlying;
 
 use super::{Error, Job};
+use crate::base::Progress;
 use crate::base::manifest::{Entry, Kind, Manifest, Name};
 use crate::base::scan::CONTROL;
 
@@ -247,7 +248,7 @@ pub fn is_unfinished(data: &Path) -> bool {
 }
 
 /// Judges the place and prepares it: everything has its name and length, and no server starts there.
-pub fn begin(job: &Job, manifest: &Manifest) -> Result<Place, Error> {
+pub fn begin(job: &Job, manifest: &Manifest, progress: &Progress) -> Result<Place, Error> {
     judge(job, manifest)?;
     let data = &job.data;
     directory(job, data, manifest.list.mode)?;
@@ -265,6 +266,7 @@ pub fn begin(job: &Job, manifest: &Manifest) -> Result<Place, Error> {
     clear(data, &wanted, &links)?;
     let mut place = Place { data: data.clone(), old: BTreeSet::new(), _mark: mark };
     for (number, entry) in (0..).zip(&manifest.list.entries) {
+        progress.step();
         let path = place.path(entry);
         match &entry.kind {
             Kind::Directory => match links.get(entry.path.path()) {
@@ -330,7 +332,12 @@ fn clear(
 }
 
 /// Puts the last files into their places, once everything is synced: from now on a server can start.
-pub fn end(job: &Job, manifest: &Manifest, place: &Place) -> Result<(), Error> {
+pub fn end(
+    job: &Job,
+    manifest: &Manifest,
+    place: &Place,
+    progress: &Progress,
+) -> Result<(), Error> {
     let data = &job.data;
     write(job, &data.join(LABEL), manifest.list.label.as_bytes(), 0o600)?;
     if let Some(recovery) = &job.recovery {
@@ -342,6 +349,7 @@ pub fn end(job: &Job, manifest: &Manifest, place: &Place) -> Result<(), Error> {
     for entry in &manifest.list.entries {
         if entry.kind == Kind::Directory {
             sync(&place.path(entry))?;
+            progress.step();
         }
     }
     sync(data)?;

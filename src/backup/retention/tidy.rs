@@ -35,7 +35,7 @@ impl From<&Summary> for Backup {
     }
 }
 
-/// Marks what is needed no more, and removes what has been marked for a day. To be called every hour or so, by one
+/// Marks what is needed no more, and removes what has been marked for a day. To be called every few hours, by one
 /// process of a cluster; backups may run meanwhile.
 ///
 /// # Errors
@@ -70,12 +70,14 @@ pub async fn tidy(
     let old: BTreeSet<_> = old.map(name).collect();
     let mut unneeded = packs(sites, seal, &backups, &needed).await?;
     for timeline in lineage.keys() {
-        for object in sites.list(&format!("wal/{:08X}", timeline.0), "").await? {
+        let folder = format!("wal/{:08X}", timeline.0);
+        let found = sites.fold(&folder, |names: &mut Vec<String>, object| {
             let piece = log::Piece::parse(&object.name);
             if piece.is_some_and(|piece| !needed.has(piece.timeline, &(piece.from..piece.to))) {
-                unneeded.insert(object.name);
+                names.push(object.name);
             }
-        }
+        });
+        unneeded.extend(found.await?.into_iter().flatten());
     }
     unneeded.extend(old.iter().cloned());
 
@@ -119,6 +121,14 @@ async fn packs(
     Ok(unneeded)
 }
 
+/// What is needed no more, and since when.
+///
+/// # Errors
+/// It is not known.
+pub async fn marked(sites: &Sites, seal: &Seal) -> Result<BTreeMap<String, WallMillis>, Error> {
+    Ok(marks(sites, seal).await?.1)
+}
+
 /// The names of all objects with marks, and the marks of the newest.
 async fn marks(
     sites: &Sites,
@@ -137,7 +147,7 @@ async fn marks(
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use quorate_domain::types::{Lsn, SystemId, Timeline};
 
     use super::*;
@@ -146,7 +156,7 @@ mod tests {
     const DAY: u64 = 24 * 3600 * 1000;
 
     /// A backup of one pack, and the log until the next day.
-    async fn one_day(sites: &Sites, seal: &Seal, day: u64) {
+    pub(crate) async fn one_day(sites: &Sites, seal: &Seal, day: u64) -> String {
         let id = format!("2026010{day}T000000Z-0001");
         let pack = format!("{id}-000000");
         sites.create(&format!("pack/{pack}"), "pack".into()).await.unwrap();
@@ -154,7 +164,7 @@ mod tests {
         let piece = log::Piece { timeline: Timeline(1), from, to, writer: "w".to_owned() };
         sites.create(&piece.name(), "log".into()).await.unwrap();
         let summary = Summary {
-            id,
+            id: id.clone(),
             label: String::new(),
             system: SystemId(7),
             version: 150_013,
@@ -173,6 +183,7 @@ mod tests {
         let packs = vec![Pack { id: pack, bytes: 4, contents: None, needs: Vec::new() }];
         let list = List { packs, ..List::default() };
         Manifest { summary, list }.create(sites, seal).await.unwrap();
+        id
     }
 
     #[test]

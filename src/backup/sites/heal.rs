@@ -10,7 +10,15 @@ use super::{Cause, Sites, owner};
 use crate::Error;
 use crate::mutant::{Mutant, without};
 
+/// What is in this folder refers to other objects, so that a site gets it after them.
+const LAST: &str = "backup";
+
 impl Sites {
+    /// Whether a site may lack more than is remembered. [`Sites::compare`] finds out.
+    pub fn may_differ(&self) -> bool {
+        self.sites.iter().any(|site| site.lacking_count().1)
+    }
+
     /// Compares what the sites have, and remembers what each lacks, for [`Sites::catch_up`]. Only names for which
     /// `wanted` is true: what one site has kept although it was removed must not come back. Names without `/` are
     /// each site's own.
@@ -19,7 +27,12 @@ impl Sites {
     /// A site does not say what it has.
     pub async fn compare(&self, wanted: impl Fn(&str) -> bool) -> Result<(), Error> {
         self.sites.iter().for_each(Site::is_compared);
-        for folder in self.folders("").await? {
+        if self.sites.len() < 2 {
+            return Ok(());
+        }
+        let mut folders = self.folders("").await?;
+        folders.sort_by_key(|folder| folder == LAST);
+        for folder in folders {
             let folder = &self.full(&folder);
             // The longest length of each, and which sites have that.
             let mut all: BTreeMap<String, (u64, Vec<usize>)> = BTreeMap::new();
@@ -57,7 +70,8 @@ impl Sites {
     pub async fn catch_up(&self) -> Result<usize, Error> {
         let (mut copied, mut failed) = (0, None);
         for (at, site) in self.sites.iter().enumerate().filter(|(_, site)| !site.rests()) {
-            let lacking = site.lacking();
+            let mut lacking = site.lacking();
+            lacking.sort_by_key(|(name, _)| name.rsplit('/').nth(1) == Some(LAST));
             if lacking.is_empty() && site.is_late() {
                 // Whoever is in a hurry does not ask it before it has answered somebody.
                 drop(site.get(&self.full(owner::NAME), None).await);
@@ -65,8 +79,13 @@ impl Sites {
             for (name, damaged) in lacking {
                 match self.copy(at, &name, damaged).await {
                     Ok(done) => copied += usize::from(done),
+                    // A piece of the log that was sent twice is sealed twice. Nothing mends that.
+                    Err(error @ Error::Taken { .. }) => {
+                        site.lacks_no_more(&name);
+                        failed = Some(error);
+                    }
                     Err(error) => {
-                        // What is wrong with one is wrong with all of them.
+                        // What else is wrong with one is wrong with all of them.
                         failed = Some(error);
                         break;
                     }

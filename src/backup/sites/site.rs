@@ -5,7 +5,7 @@ use std::future::Future;
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -56,7 +56,7 @@ struct Record {
 struct Lacking {
     /// By name: true where it has another content than it should.
     names: BTreeMap<String, bool>,
-    /// There was more than could be remembered.
+    /// There may be more: it was too much to remember, or others have written while the site was away.
     more: bool,
 }
 
@@ -72,6 +72,8 @@ pub(super) struct Site {
     conditions: AtomicBool,
     record: Mutex<Record>,
     lacking: Mutex<Lacking>,
+    /// Counts what it has said.
+    answers: AtomicU64,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -88,6 +90,7 @@ impl Site {
             conditions: AtomicBool::new(true),
             record: Mutex::default(),
             lacking: Mutex::default(),
+            answers: AtomicU64::new(0),
         }
     }
 
@@ -109,6 +112,11 @@ impl Site {
     /// True from when somebody has waited for it in vain until it answers again.
     pub fn is_late(&self) -> bool {
         lock(&self.record).late
+    }
+
+    /// A number that grows for as long as it answers.
+    pub fn answers(&self) -> u64 {
+        self.answers.load(Ordering::Relaxed)
     }
 
     /// Somebody has gone on without its answer.
@@ -228,7 +236,10 @@ impl Site {
         let mut record = lock(&self.record);
         let weight = match trouble.map(|trouble| trouble.cause) {
             None | Some(Cause::Missing | Cause::Short | Cause::Exists | Cause::Unsupported) => {
-                *record = Record::default();
+                if std::mem::take(&mut *record).rests.is_some() {
+                    lock(&self.lacking).more = true;
+                }
+                self.answers.fetch_add(1, Ordering::Relaxed);
                 return;
             }
             Some(Cause::Soon) => 1,
@@ -310,18 +321,29 @@ impl Site {
 
     /// All objects below a prefix whose names come after `after`.
     pub async fn list(&self, prefix: &str, after: &str) -> Result<Vec<Object>, Trouble> {
+        self.fold(prefix, after, &Vec::push).await
+    }
+
+    /// What `add` makes of them, in whatever order they come.
+    pub async fn fold<T: Default>(
+        &self,
+        prefix: &str,
+        after: &str,
+        add: &impl Fn(&mut T, Object),
+    ) -> Result<T, Trouble> {
         let list = |store: Arc<dyn ObjectStore>| async move {
             let prefix = Some(Name::from(prefix)).filter(|prefix| !prefix.is_root());
             let mut found = match after {
                 "" => store.list(prefix.as_ref()),
                 after => store.list_with_offset(prefix.as_ref(), &Name::from(after)),
             };
-            let mut all = Vec::new();
+            let mut all = T::default();
             while let Some(object) = within(ANSWER * 3, found.next()).await?.transpose()? {
                 let object = Object { name: object.location.to_string(), bytes: object.size };
+                self.answers.fetch_add(1, Ordering::Relaxed);
                 // Not all stores know where a list is to begin.
                 if object.name.as_str() > after {
-                    all.push(object);
+                    add(&mut all, object);
                 }
             }
             Ok(all)

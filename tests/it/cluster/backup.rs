@@ -1,6 +1,7 @@
 //! Backups of a whole cluster: all nodes and their disks are lost, and every row that was acknowledged comes back.
 
-use std::path::Path;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 
 use crate::support::{Cluster, HEAL, Hactl, Mode, Options, restored, until};
 
@@ -227,6 +228,10 @@ async fn a_site_that_is_away_costs_no_more_log_than_the_operator_allows() {
     })
     .await;
     take_one(cluster).await;
+    conn.must("INSERT INTO q_rows (id) VALUES (-2)").await;
+    let between = conn.must("SELECT pg_current_wal_insert_lsn()").await;
+    conn.must("INSERT INTO q_rows (id) VALUES (-1)").await;
+    restored::is_sent(cluster).await;
     let backups = async || {
         let status = cluster.hactl(&["status", "-o", "json"]).await.json()?;
         Some(status["clusters"][0]["backups"].clone())
@@ -261,5 +266,79 @@ async fn a_site_that_is_away_costs_no_more_log_than_the_operator_allows() {
         (from > back && !has_alarm().await).then_some(())
     })
     .await;
-    assert_eq!(restored::restore(cluster, dir.path(), &backup).await, (1..=8).collect());
+    let all = (1..=8).chain([-2, -1]).collect();
+    assert_eq!(restored::restore(cluster, dir.path(), &backup).await, all);
+
+    eprintln!("-- what was before the gap can still be reached");
+    let list = on_primary(cluster, &["backup", "list", "-o", "json"]).await;
+    let list = list.json().expect("JSON");
+    assert!(list[0]["before_gaps"][0]["to_unix_ms"].is_u64(), "{list}");
+    let first = list[0]["backups"][0]["id"].as_str().expect("a name");
+    let into = dir.path().join("restored");
+    let into = into.to_str().expect("UTF-8");
+    let restore = async |aim: &[&str]| {
+        on_primary(cluster, &[&["restore", "--into", into], aim].concat()).await
+    };
+    let done = restore(&["--lsn", &between, "--before"]).await;
+    assert_eq!(done.code, 0, "{done:?}");
+    assert_eq!(restored::rows(dir.path(), into), [-2].into());
+    let done = restore(&["--backup", first]).await;
+    assert!(done.code == 0 && done.stderr.contains("has a gap"), "{done:?}");
+    assert_eq!(restored::rows(dir.path(), into), [-2, -1].into());
+    let lost = conn.must("SELECT xmin FROM q_rows WHERE id = 2").await;
+    let refused = restore(&["--xid", &lost]).await;
+    assert!(refused.code == 1 && refused.stderr.contains("may lie in it"), "{refused:?}");
+}
+
+/// Names of the objects of a site, in the folders of backups.
+fn objects(dir: &Path, below: &Path) -> BTreeSet<PathBuf> {
+    let of = |name: PathBuf| match dir.join(&name).is_dir() {
+        true => objects(dir, &name),
+        false => [name].into(),
+    };
+    let entries = std::fs::read_dir(dir.join(below)).into_iter().flatten().flatten();
+    let mut all: BTreeSet<_> = entries.flat_map(|e| of(below.join(e.file_name()))).collect();
+    all.retain(|name| name.iter().any(|part| part == "pack" || part == "backup"));
+    all
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_site_that_was_away_serves_alone_and_an_older_backup_for_a_damaged_one() {
+    let dir = restored::place();
+    let [north, south, away] = ["site", "south", "away"].map(|name| dir.path().join(name));
+    std::fs::create_dir(&south).expect("mkdir");
+    let second = format!("\n[[backup.site]]\naddress = {south:?}");
+    let backup = restored::section(dir.path(), 0) + &second;
+    let options = Options { nodes: 1, member: vec![backup], ..Options::default() };
+    let cluster = &Cluster::start("two_sites", &options).await;
+    let conn = cluster.superuser(0).await;
+    restored::is_sent(cluster).await;
+
+    eprintln!("-- one site misses a backup, whose process ends before it is back");
+    std::fs::rename(&south, &away).expect("rename");
+    conn.must("INSERT INTO q_rows (id) VALUES (1)").await;
+    take_one(cluster).await;
+    restored::is_sent(cluster).await;
+    std::fs::rename(&away, &south).expect("rename");
+    let objects = |site| objects(site, Path::new(""));
+    let first = objects(&north);
+    until("it has got it", 2 * HEAL, || async { (objects(&south) == first).then_some(()) }).await;
+    conn.must("INSERT INTO q_rows (id) VALUES (2)").await;
+    take_one(cluster).await;
+    conn.must("INSERT INTO q_rows (id) VALUES (3)").await;
+    restored::is_sent(cluster).await;
+
+    eprintln!("-- the other is lost, and so are the packs of the newest backup");
+    std::fs::rename(&north, &away).expect("rename");
+    for new in objects(&south).difference(&first).filter(|name| name.iter().any(|p| p == "pack")) {
+        std::fs::remove_file(south.join(new)).expect("a pack");
+    }
+    let into = dir.path().join("restored");
+    let restore = ["restore", "--into", into.to_str().expect("UTF-8")];
+    let refused = on_primary(cluster, &restore).await;
+    let (_, older) = refused.stderr.split_once("add --backup ").unwrap_or_default();
+    let older = older.split_whitespace().next().unwrap_or_else(|| panic!("{refused:?}"));
+    let done = on_primary(cluster, &[&restore[..], &["--backup", older]].concat()).await;
+    assert_eq!(done.code, 0, "{done:?}");
+    assert_eq!(restored::rows(dir.path(), restore[2]), (1..=3).collect());
 }

@@ -110,14 +110,7 @@ async fn the_log_goes_to_the_site_that_is_left_and_is_kept_while_none_is() {
 async fn a_silent_site_does_not_hold_up_the_log() {
     let (server, store) = (Postgres::primary(), store::Server::start("secret"));
     directory(server.root.path().join("south"));
-    let north = quorate_backup::Place {
-        address: "s3://bucket".to_owned(),
-        endpoint: Some(format!("http://{}", store.address)),
-        account: Some("tester".to_owned()),
-        secret: Some("secret".to_owned()),
-        ..Default::default()
-    };
-    let sites = [north, site(&server, "south")];
+    let sites = [bucket(&store), site(&server, "south")];
     // A new place gets its key only where all sites answer.
     keep::place(&member(&server), &Sites::open(&sites, 1).unwrap()).await.unwrap();
     store.state().always = Some(store::Fault::Slow(Duration::from_secs(3600)));

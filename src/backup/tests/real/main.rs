@@ -314,6 +314,42 @@ async fn a_damaged_page_is_told() {
     assert!(found.starts_with("t|100000|"), "{found}");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_of_many_days_is_restored_by_few_requests() {
+    let (a, server) = (Postgres::primary(), store::Server::start("secret"));
+    let store = Store { sites: Sites::open(&[bucket(&server)], 1).unwrap(), ..Store::new() };
+    // 40 MB, so 20 parts. Each day changes some pages of every one.
+    a.ask(
+        "CREATE TABLE t WITH (fillfactor = 10, autovacuum_enabled = off) AS \
+         SELECT g, 0 AS day, repeat('x', 700) FROM generate_series(1, 5000) g",
+    );
+    a.ask("VACUUM FREEZE");
+    let mut last = store.take(&backup(&a), &a).await.unwrap();
+    for day in 1..=8 {
+        a.ask(&format!("UPDATE t SET day = {day} WHERE g % 50 = {day}"));
+        last = store.take(&backup(&a), &a).await.unwrap();
+    }
+    archive(&a);
+    let (job, progress) = (back(&a, &last, a.root.path().join("restored")), Arc::default());
+    server.state().asked.clear();
+    restore::restore(&job, &store.sites, &store.seal, &progress).await.unwrap();
+    let asked = server.state().asked.len();
+    assert!(asked < 20 * 8 / 2, "{asked} requests for 20 parts and 8 days");
+    assert!(progress.steps.load(Ordering::Relaxed) > 1000, "files are made and synced");
+    assert_eq!(verify(&a, job.data), content(&a));
+}
+
+/// A site at the store of the tests.
+fn bucket(store: &store::Server) -> quorate_backup::Place {
+    quorate_backup::Place {
+        address: "s3://bucket".to_owned(),
+        endpoint: Some(format!("http://{}", store.address)),
+        account: Some("tester".to_owned()),
+        secret: Some("secret".to_owned()),
+        ..Default::default()
+    }
+}
+
 fn spoil(file: &Path) {
     let file = std::fs::OpenOptions::new().write(true).open(file).unwrap();
     file.write_all_at(b"spoiled", 3 * 8192 + 4000).unwrap();

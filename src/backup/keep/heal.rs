@@ -1,0 +1,90 @@
+//! Each site gets what only the other has.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+use tracing::warn;
+
+use super::{Place, TICK};
+use crate::{Error, retention};
+
+/// How long a new primary waits before it compares sites that it has no doubt about.
+const FIRST: Duration = Duration::from_secs(3600);
+/// How often it does from then on.
+const COMPARE: Duration = Duration::from_secs(24 * 3600);
+/// Least time between two comparisons: a site may come and go, and lists cost money in a cloud.
+const APART: Duration = Duration::from_secs(300);
+/// A site that lacks something for longer is told of.
+const BEHIND: Duration = Duration::from_secs(60);
+
+/// Works beside the log, which does not wait for what a site has missed in hours. Ends when it is dropped.
+pub(super) struct Healer {
+    place: Place,
+    leads: Arc<AtomicBool>,
+    refused: watch::Receiver<Option<String>>,
+    behind_since: Option<Instant>,
+    _task: JoinSet<Infallible>,
+}
+
+impl Healer {
+    pub(super) fn begin(place: Place) -> Self {
+        let (leads, (tell, refused)) = (Arc::<AtomicBool>::default(), watch::channel(None));
+        let mut task = JoinSet::new();
+        task.spawn(heal(place.clone(), Arc::clone(&leads), tell));
+        Self { place, leads, refused, behind_since: None, _task: task }
+    }
+
+    /// Every member copies what it knows to be lacking. What others have written, and may have forgotten, the primary
+    /// looks for.
+    pub(super) fn leads(&self, leads: bool) {
+        self.leads.store(leads, Ordering::Relaxed);
+    }
+
+    /// What is wrong with sites that answer.
+    pub(super) fn problems(&mut self) -> Vec<String> {
+        let mut behind = self.place.sites.health();
+        behind.retain(|site| site.why.is_none() && site.lacks > 0);
+        let since = self.behind_since.unwrap_or_else(Instant::now);
+        self.behind_since = Some(since).filter(|_| !behind.is_empty());
+        let behind = behind.iter().filter(|_| since.elapsed() > BEHIND).map(|site| {
+            format!("{}: it is still getting what it has missed, and cannot serve alone", site.site)
+        });
+        behind.chain(self.refused.borrow().clone()).collect()
+    }
+}
+
+async fn heal(
+    place: Place,
+    leads: Arc<AtomicBool>,
+    refused: watch::Sender<Option<String>>,
+) -> Infallible {
+    let (mut due, mut may) = (Instant::now() + FIRST, Instant::now());
+    loop {
+        let copied = place.sites.catch_up().await;
+        refused.send_replace(copied.err().map(|error| error.to_string()));
+        let now = Instant::now();
+        let is_calm = place.sites.health().iter().all(|site| site.why.is_none() && site.lacks == 0);
+        if !leads.load(Ordering::Relaxed) {
+            due = now + FIRST;
+        } else if is_calm && now >= may && (now >= due || place.sites.may_differ()) {
+            let compared = compare(&place).await;
+            may = Instant::now() + APART;
+            due = now + if compared.is_ok() { COMPARE } else { APART };
+            if let Err(error) = compared {
+                warn!(%error, "the sites are compared later");
+            }
+            continue;
+        }
+        sleep(TICK).await;
+    }
+}
+
+async fn compare(place: &Place) -> Result<(), Error> {
+    let marks = retention::marked(&place.sites, &place.seal).await?;
+    place.sites.compare(|name| !marks.contains_key(name)).await
+}
