@@ -8,6 +8,7 @@
 pub mod decided;
 #[cfg(not(quorate_sim))]
 pub mod grpc;
+mod leave;
 mod level;
 mod memory;
 mod news;
@@ -16,6 +17,7 @@ mod pace;
 mod service;
 mod task;
 
+pub use leave::leave_leadership;
 pub use memory::Memory;
 pub use nodes::run as change_nodes;
 pub use service::{Awaited, Service};

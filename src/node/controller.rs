@@ -187,7 +187,7 @@ impl Controller {
         };
         if let Some(raft) = &raft {
             if error.is_none() {
-                leave_leadership(raft).await;
+                controller::leave_leadership(raft).await;
             }
             raft.shutdown().await;
         }
@@ -364,16 +364,4 @@ async fn close(engine: Arc<KvRocks>) -> bool {
     }
     info!("the failed Raft store is closed");
     true
-}
-
-/// A leader that ends in order hands its leadership over first: its followers need not find out.
-async fn leave_leadership(raft: &Raft) {
-    if !raft.role().get().is_leader {
-        return;
-    }
-    if let Some((id, _)) = raft.successors(10).first()
-        && let Err(error) = raft.transfer_leadership(*id, Duration::from_millis(700)).await
-    {
-        warn!(%error, "Raft leadership was not handed over");
-    }
 }

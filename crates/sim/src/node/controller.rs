@@ -29,7 +29,6 @@ const STEADY: Duration = Duration::from_secs(60);
 const SETTLE: Duration = Duration::from_secs(5);
 const LET_GO: Duration = Duration::from_secs(20);
 const LET_GO_POLL: Duration = Duration::from_millis(20);
-const HAND_OVER: Duration = Duration::from_millis(700);
 const RAISE: Duration = Duration::from_millis(500);
 
 /// Why a controller takes no part.
@@ -176,7 +175,7 @@ impl Controller {
         };
         if let Some(raft) = &raft {
             if error.is_none() {
-                leave_leadership(raft).await;
+                controller::leave_leadership(raft).await;
             }
             raft.shutdown().await;
         }
@@ -266,19 +265,5 @@ impl Controller {
             }
         };
         Rt::timeout(LET_GO, closed).await.is_ok()
-    }
-}
-
-/// A leader that ends in order hands its leadership over first.
-async fn leave_leadership(raft: &Handle<Rt>) {
-    if !raft.role().get().is_leader {
-        return;
-    }
-    let metrics = raft.metrics();
-    let caught_up = metrics.lag_entries.iter().find(|(_, lag)| lag.is_some_and(|n| n < 10));
-    if let Some((id, _)) = caught_up
-        && let Err(error) = raft.transfer_leadership(*id, HAND_OVER).await
-    {
-        tracing::warn!(%error, "Raft leadership was not handed over");
     }
 }
