@@ -1,9 +1,11 @@
 //! What an operator asks of the control plane, by the path of the API.
 //!
 //! Owns switchover and failover as `src/api/operate.rs` does them on the leader (confirm by a
-//! barrier, check, propose), and changes of the controllers. Each runs as a task of the node that
-//! is asked, so that it dies with it.
+//! barrier, check, propose), and changes of the controllers as `src/api/nodes.rs` proposes them. What
+//! the API refuses of those by who answers just now is proposed here all the same: that can change
+//! before any step is taken. Each runs as a task of the node that is asked, so that it dies with it.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_world::schedule::Setting;
@@ -13,20 +15,22 @@ use crate::clock::Clock as _;
 use crate::domain::command::Change;
 use crate::domain::invariants::spec_problem;
 use crate::domain::membership::MembershipChange;
+use crate::domain::nodes::{NodeChange, NodesAct, NodesCommand};
 use crate::domain::plan;
 use crate::domain::state::ClusterState;
-use crate::domain::types::{BootTime, ClusterName, MemberName};
-use crate::domain::{Command, Reply};
-use crate::node::front::Part;
-use crate::raft::{Peer, ProposeError};
+use crate::domain::types::{BootTime, ClusterName, MemberName, NodeName, WallMillis};
+use crate::domain::{Command, ControlState, Reply};
+use crate::node::{self, front::Part};
+use crate::raft::{Metrics, ProposeError};
 use crate::view::ClusterView;
 
 /// Longest wait for a barrier, as in the API.
 const BARRIER_MAX: Duration = Duration::from_secs(2);
 /// Longest wait for a proposal, as in the API.
 const PROPOSAL_MAX: Duration = Duration::from_secs(5);
-/// Longest wait for a change of the controllers.
-const MEMBERSHIP_MAX: Duration = Duration::from_secs(20);
+/// How long a node that is to be added is waited for: the least that the API takes, so that a run can
+/// see it given up.
+const EXPIRES_MS: u64 = 60_000;
 /// Longest wait for a move of the Raft leadership.
 const TRANSFER_MAX: Duration = Duration::from_secs(2);
 
@@ -81,12 +85,10 @@ pub enum Request {
         /// To whom.
         to: u64,
     },
-    /// To let a controller vote that runs already, with an empty store.
+    /// To add a controller, under the next Raft id.
     Add {
-        /// Its Raft id, never used before.
-        id: u64,
-        /// Who and where it is.
-        peer: Peer,
+        /// Its node.
+        name: NodeName,
     },
     /// To take a controller out, for ever.
     Remove {
@@ -102,6 +104,11 @@ pub enum Outcome {
     Begun {
         /// What the answer said.
         text: String,
+    },
+    /// A controller is to come in.
+    Invited {
+        /// The Raft id that it has to run with.
+        id: u64,
     },
     /// This node does not lead; nothing was begun.
     NotLeader,
@@ -173,21 +180,47 @@ pub async fn ask(
             Ok(()) => Outcome::Begun { text: format!("controller {to} leads") },
             Err(error) => refused(error),
         },
-        Request::Add { id, peer } => {
-            changed(part.raft.add_controller(id, peer, MEMBERSHIP_MAX).await)
-        }
-        Request::Remove { id } => changed(part.raft.remove_controller(id, MEMBERSHIP_MAX).await),
+        Request::Add { name } => add_node(part, clock, name).await.unwrap_or_else(|ended| ended),
+        Request::Remove { id } => match leading(part).await {
+            // An answer that was lost meant yes.
+            Ok(state) if state.nodes.is_removed(id) => {
+                Outcome::Begun { text: "it goes".to_owned() }
+            }
+            Ok(_) => propose_nodes(part, clock, NodesAct::Remove { id }).await,
+            Err(outcome) => outcome,
+        },
     }
 }
 
-fn changed(outcome: Result<(), crate::raft::MembershipError>) -> Outcome {
-    use crate::raft::MembershipError as E;
-    match outcome {
-        Ok(()) => Outcome::Begun { text: "the controllers are changed".to_owned() },
-        Err(E::NotLeader { .. }) => Outcome::NotLeader,
-        Err(E::Unknown) => Outcome::Unknown { why: "no answer in time".to_owned() },
-        Err(error) => refused(error),
+async fn add_node(part: &Part, clock: &SimClock, name: NodeName) -> Result<Outcome, Outcome> {
+    let state = leading(part).await?;
+    if let Some(NodeChange::Add { id, name: coming, .. }) = &state.nodes.change
+        && *coming == name
+    {
+        return Ok(Outcome::Invited { id: *id });
     }
+    let Metrics { voters, learners, .. } = part.raft.metrics();
+    let id = state.nodes.free_id(voters.into_keys().chain(learners.into_keys()));
+    let address = node::address(name.as_str());
+    let expires_at = WallMillis(clock.wall().0.saturating_add(EXPIRES_MS));
+    match propose_nodes(part, clock, NodesAct::Add { id, name, address, expires_at }).await {
+        Outcome::Begun { .. } => Ok(Outcome::Invited { id }),
+        outcome => Err(outcome),
+    }
+}
+
+async fn propose_nodes(part: &Part, clock: &SimClock, act: NodesAct) -> Outcome {
+    let command = NodesCommand { nodes_at: clock.wall(), by: by(), act };
+    outcome(part.raft.propose_nodes(command, PROPOSAL_MAX).await)
+}
+
+/// The agreed state, once this node is confirmed as the leader.
+async fn leading(part: &Part) -> Result<Arc<ControlState>, Outcome> {
+    if !part.raft.role().get().is_leader {
+        return Err(Outcome::NotLeader);
+    }
+    part.raft.read_barrier(BARRIER_MAX).await.map_err(refused)?;
+    Ok(part.raft.applied().get().state.clone())
 }
 
 /// The state and the leader's view, once this node is confirmed as the leader.
@@ -196,11 +229,7 @@ async fn confirmed(
     clock: &SimClock,
     cluster: &ClusterName,
 ) -> Result<(ClusterState, ClusterView), Outcome> {
-    if !part.raft.role().get().is_leader {
-        return Err(Outcome::NotLeader);
-    }
-    part.raft.read_barrier(BARRIER_MAX).await.map_err(refused)?;
-    let state = part.raft.applied().get().state.clone();
+    let state = leading(part).await?;
     let agreed = state.cluster(cluster).ok_or_else(|| refused("there is no such cluster"))?;
     let seen = part.memory.clusters(clock.now()).remove(cluster).unwrap_or_default();
     Ok((agreed.clone(), seen))
@@ -311,7 +340,11 @@ fn list(problems: &[plan::OperationProblem]) -> String {
 
 async fn propose(part: &Part, clock: &SimClock, cluster: &ClusterName, change: Change) -> Outcome {
     let command = Command { cluster: cluster.clone(), at: clock.wall(), change };
-    match part.raft.propose(command, PROPOSAL_MAX).await {
+    outcome(part.raft.propose(command, PROPOSAL_MAX).await)
+}
+
+fn outcome(proposed: Result<Reply, ProposeError>) -> Outcome {
+    match proposed {
         Ok(Reply::Applied { operation: Some(id) }) => {
             Outcome::Begun { text: format!("operation {id}") }
         }

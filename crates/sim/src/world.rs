@@ -235,6 +235,9 @@ impl<M: MakeDatabase> Sim<M> {
                 let mut options = raft::Options::new(id, members, CONTROL_PLANE);
                 options.snapshot_entries = settings.snapshot_entries;
                 options.keep_entries = settings.keep_entries;
+                if !settings.upgraded {
+                    options.level = settings.spec.level();
+                }
                 options
             });
             let member = planned.member.as_ref().map(|member| Member {
@@ -256,7 +259,6 @@ impl<M: MakeDatabase> Sim<M> {
                 member,
                 controllers: controllers.clone(),
                 report_every: REPORT_EVERY,
-                level: settings.spec.level(),
                 wire: wire.clone(),
             };
             let sync_us = (settings.sync_us_max / 10, settings.sync_us_max);

@@ -19,8 +19,6 @@ use crate::world::cluster_name;
 
 /// How long an operator waits before asking again.
 const AGAIN: Duration = Duration::from_millis(500);
-/// Ids of controllers that come in later begin here.
-const LATER_IDS: u64 = 100;
 
 impl<M: MakeDatabase> Faults<M> {
     pub(super) fn act(&self, number: usize) {
@@ -78,10 +76,11 @@ impl<M: MakeDatabase> Faults<M> {
             },
             Act::AddController { node } => self.add(node).await,
             Act::RemoveController { node } => self.remove(node.resolve(&roles)).await,
-            Act::ReplaceController { node } => self.replace(number, node.resolve(&roles)).await,
+            Act::ReplaceController { node } => self.replace(node.resolve(&roles)).await,
         };
         say(&match outcome {
             Outcome::Begun { text } => text,
+            Outcome::Invited { id } => format!("it comes in as controller {id}"),
             Outcome::NotLeader => "no leader was found".to_owned(),
             Outcome::Refused { why } => format!("refused: {why}"),
             Outcome::Unknown { why } => format!("nobody knows: {why}"),
@@ -158,19 +157,35 @@ impl<M: MakeDatabase> Faults<M> {
         loop {
             let outcome = self.ask(request.clone()).await;
             match outcome {
-                Outcome::Begun { .. } => return outcome,
+                Outcome::Begun { .. } | Outcome::Invited { .. } => return outcome,
                 _ if exec::now() + AGAIN.as_nanos() as u64 >= self.horizon() => return outcome,
                 _ => exec::sleep(AGAIN).await,
             }
         }
     }
 
-    async fn add(&self, node: schedule::Node) -> Outcome {
-        let node = &self.0.nodes[node];
-        match node.raft_id() {
-            Some(id) => self.insist(Request::Add { id, peer: node.peer() }).await,
-            None => Outcome::Refused { why: "it is no controller".to_owned() },
+    /// Asks for an id, and sets the node up with it where it has another.
+    async fn add(&self, at: schedule::Node) -> Outcome {
+        let node = &self.0.nodes[at];
+        if node.raft_id().is_none() {
+            return Outcome::Refused { why: "it is no controller".to_owned() };
         }
+        let outcome = self.insist(Request::Add { name: Topology::node_name(at) }).await;
+        if let Outcome::Invited { id } = outcome
+            && node.raft_id() != Some(id)
+        {
+            let mut members = self.voters();
+            members.insert(id, node.peer());
+            node.configure(|raft, _| {
+                if let Some(raft) = raft {
+                    (raft.node_id, raft.members, raft.may_found) = (id, members, false);
+                }
+            });
+            // A store of the old identity belongs to the old host.
+            node.kill_daemon();
+            node.disk().wipe();
+        }
+        outcome
     }
 
     async fn remove(&self, node: schedule::Node) -> Outcome {
@@ -180,30 +195,12 @@ impl<M: MakeDatabase> Faults<M> {
         }
     }
 
-    /// The old identity out, a new one in, by which the node is configured meanwhile.
-    async fn replace(&self, number: usize, at: schedule::Node) -> Outcome {
-        let node = &self.0.nodes[at];
-        let Some(old) = node.raft_id() else {
-            return Outcome::Refused { why: "it is no controller".to_owned() };
-        };
-        let removed = self.insist(Request::Remove { id: old }).await;
-        if !matches!(removed, Outcome::Begun { .. }) {
-            return removed;
+    /// The old identity out, then a new one in: that is refused until the old one is gone.
+    async fn replace(&self, node: schedule::Node) -> Outcome {
+        match self.remove(node).await {
+            Outcome::Begun { .. } => self.add(node).await,
+            outcome => outcome,
         }
-        let id = LATER_IDS + number as u64;
-        let others = self.voters();
-        let peer = node.peer();
-        node.configure(|raft, _| {
-            if let Some(raft) = raft {
-                raft.node_id = id;
-                raft.members = others;
-                raft.members.insert(id, peer.clone());
-            }
-        });
-        // A store of the old identity belongs to the old host.
-        node.kill_daemon();
-        node.disk().wipe();
-        self.insist(Request::Add { id, peer }).await
     }
 
     /// Who votes, as the leader says.

@@ -12,7 +12,6 @@ use crate::clock::Clock as _;
 use crate::controller::{self, Memory};
 use crate::disk::{Disk, Engine};
 use crate::domain::alarm::{Alarm, AlarmCode};
-use crate::domain::level::Level;
 use crate::node::alarms::NodeAlarms;
 use crate::node::front::{Fronts, Part};
 use crate::raft::{self, Agreement, AsyncRuntime as _, Handle, Seat};
@@ -29,7 +28,6 @@ const STEADY: Duration = Duration::from_secs(60);
 const SETTLE: Duration = Duration::from_secs(5);
 const LET_GO: Duration = Duration::from_secs(20);
 const LET_GO_POLL: Duration = Duration::from_millis(20);
-const RAISE: Duration = Duration::from_millis(500);
 
 /// Why a controller takes no part.
 #[derive(Debug, thiserror::Error)]
@@ -43,6 +41,9 @@ pub enum Error {
     /// The Raft core ended.
     #[error("{0}")]
     Core(raft::FatalReason),
+    /// It was told that it is out.
+    #[error("this node was removed from the control plane")]
+    Removed,
 }
 
 impl Error {
@@ -50,10 +51,23 @@ impl Error {
     fn may_pass(&self) -> bool {
         match self {
             Error::Store(_) | Error::Core(_) => true,
+            Error::Removed => false,
             Error::Raft(error) => {
                 matches!(error, raft::StartError::Store(_) | raft::StartError::Fatal(_))
             }
         }
+    }
+
+    /// Whether the group goes on without this node, by the operator's word.
+    fn is_removal(&self) -> bool {
+        use raft::{FormationError, StartError};
+        matches!(
+            self,
+            Error::Removed
+                | Error::Raft(
+                    StartError::Removed(_) | StartError::Formation(FormationError::Removed { .. })
+                )
+        )
     }
 
     fn is_damage(&self) -> bool {
@@ -87,8 +101,6 @@ pub struct Controller {
     pub alarms: NodeAlarms,
     /// Who watches it.
     pub observer: Observer,
-    /// The features that have to be in use: a leader raises the level to that.
-    pub level: Level,
     /// True once the node is to end.
     pub ending: watch::Receiver<bool>,
 }
@@ -121,6 +133,11 @@ impl Controller {
             tracing::error!(%error, passes, "this node's controller takes no part");
             let alarm = Alarm::new(AlarmCode::ControllerDown, text);
             self.alarms.set(AlarmCode::ControllerDown, vec![alarm]);
+            if error.is_removal() && self.has_agent {
+                // The agent goes on for good: it obeys whoever leads the control plane now.
+                ended(self.ending.clone()).await;
+                return Ok(());
+            }
             if !passes {
                 return Err(error);
             }
@@ -187,22 +204,24 @@ impl Controller {
         }
     }
 
-    /// Plans, until the core ends or the node does.
+    /// Plans and changes the nodes, until the core ends, the node does, or it is removed.
     async fn stay(&self, raft: &Handle<Rt>) -> Option<Error> {
         let part = self.fronts.part()?;
         let options = controller::Options::new(self.node.clone());
         let clock = self.clock.clone();
+        let changing =
+            controller::change_nodes::<Rt, _>(raft.clone(), part.memory.clone(), clock.clone());
         let planning = controller::run::<Rt, _>(options, raft.clone(), part.memory, clock);
         // Aborted once this ends: the sender is dropped then.
         let (_stop, stopped) = watch::channel(false);
-        drop(Rt::spawn(async move {
-            first_of(vec![Box::pin(ended(stopped)) as Boxed<'_, ()>, Box::pin(planning)]).await;
-        }));
+        for task in [Box::pin(changing) as Boxed<'_, ()>, Box::pin(planning)] {
+            drop(Rt::spawn(first_of(vec![Box::pin(ended(stopped.clone())), task])));
+        }
         first_of(vec![
             Box::pin(async { Some(Error::Core(raft.fatal().await)) }) as Boxed<'_, Option<Error>>,
             Box::pin(async {
-                self.raise_level(raft).await;
-                std::future::pending().await
+                raft.removed().await;
+                Some(Error::Removed)
             }),
             Box::pin(async {
                 ended(self.ending.clone()).await;
@@ -215,16 +234,6 @@ impl Controller {
             }),
         ])
         .await
-    }
-
-    /// What the real one does once all nodes are known to be new.
-    async fn raise_level(&self, raft: &Handle<Rt>) {
-        while raft.applied().get().state.level < self.level {
-            if raft.role().get().established {
-                drop(raft.raise_level(self.level, RAISE).await);
-            }
-            Rt::sleep(RAISE).await;
-        }
     }
 
     async fn start(&self, engine: &Arc<Engine>) -> Result<Handle<Rt>, Error> {

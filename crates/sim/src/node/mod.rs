@@ -26,7 +26,6 @@ use quorate_world::schedule;
 use crate::agent::Member;
 use crate::agent::driver::{self, Database};
 use crate::disk::Disk;
-use crate::domain::level::Level;
 use crate::domain::types::{NodeName, Tags};
 use crate::node::alarms::NodeAlarms;
 use crate::node::controller::Controller;
@@ -124,8 +123,6 @@ pub struct Setup {
     pub controllers: Vec<String>,
     /// Time between two reports.
     pub report_every: Duration,
-    /// The features that have to be in use.
-    pub level: Level,
     /// Reaches the other nodes.
     pub wire: Wire,
 }
@@ -355,7 +352,6 @@ impl<M: MakeDatabase> Node<M> {
             has_agent: member.is_some(),
             disk: self.0.disk.clone(),
             agreement: setup.agreement.clone(),
-            level: setup.level,
             wire: setup.wire.clone(),
             clock: clock.clone(),
             fronts: fronts.clone(),

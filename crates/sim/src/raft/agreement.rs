@@ -45,7 +45,13 @@ const WRITE_MAX: Nanos = 1_000 * MS;
 /// the third: as in production.
 const QUIET: (Nanos, Nanos, Nanos) = (2_000 * MS, 3_000 * MS, 1_000 * MS);
 
-pub(super) type Voters = BTreeMap<u64, Peer>;
+/// Who is in the group.
+#[derive(Clone, Default)]
+pub(super) struct Members {
+    pub(super) voters: BTreeMap<u64, Peer>,
+    /// They are sent the log, and count in no majority.
+    pub(super) learners: BTreeMap<u64, Peer>,
+}
 
 /// An entry, and by it the log that ends with it.
 struct Entry {
@@ -53,8 +59,8 @@ struct Entry {
     index: u64,
     term: u64,
     body: Body,
-    /// Who votes from this entry on.
-    voters: Arc<Voters>,
+    /// Who is in the group from this entry on.
+    members: Arc<Members>,
 }
 
 /// What an entry holds.
@@ -63,8 +69,8 @@ pub(super) enum Body {
     Nothing,
     /// A command.
     Proposal(Box<Proposal>),
-    /// Other voters.
-    Voters(Voters),
+    /// Other members.
+    Members(Members),
 }
 
 /// A controller: what is on its disk.
@@ -121,9 +127,9 @@ pub struct Agreement(Arc<Mutex<State>>);
 
 impl Agreement {
     /// Nobody leads yet, and these vote.
-    pub fn new(voters: Voters) -> Self {
-        let voters = Arc::new(voters);
-        let root = Entry { before: 0, index: 0, term: 0, body: Body::Nothing, voters };
+    pub fn new(voters: BTreeMap<u64, Peer>) -> Self {
+        let members = Arc::new(Members { voters, learners: BTreeMap::new() });
+        let root = Entry { before: 0, index: 0, term: 0, body: Body::Nothing, members };
         let own = Arc::new_cyclic(|own: &Weak<Mutex<State>>| {
             Mutex::new(State {
                 own: own.clone(),
@@ -141,8 +147,9 @@ impl Agreement {
     }
 }
 
-fn note_voters(applied: &mut Applied, voters: &Voters) {
-    let nodes = voters.iter().map(|(id, p)| (*id, (p.name.clone(), p.address.clone()))).collect();
+fn note_members(applied: &mut Applied, Members { voters, learners }: &Members) {
+    let all = voters.iter().chain(learners);
+    let nodes = all.map(|(id, p)| (*id, (p.name.clone(), p.address.clone()))).collect();
     let configs: [BTreeSet<u64>; 1] = [voters.keys().copied().collect()];
     Arc::make_mut(&mut applied.state).nodes.note_membership(&configs, &nodes);
 }
@@ -188,8 +195,8 @@ impl State {
         (self.entries[log].term, self.entries[log].index)
     }
 
-    pub(super) fn voters(&self, id: u64) -> Arc<Voters> {
-        self.entries[self.controllers[&id].log].voters.clone()
+    pub(super) fn members(&self, id: u64) -> Arc<Members> {
+        self.entries[self.controllers[&id].log].members.clone()
     }
 
     // ---- processes ----
@@ -201,10 +208,10 @@ impl State {
         if self.controllers.is_empty() {
             self.later(BEAT.1, Self::beat);
         }
-        let voters = self.entries[0].voters.clone();
+        let members = self.entries[0].members.clone();
         let controller = self.controllers.entry(id).or_insert_with(|| {
             let mut applied = Applied::default();
-            note_voters(&mut applied, &voters);
+            note_members(&mut applied, &members);
             let (applied, life) = (Arc::new(applied), None);
             Controller { store, machine, term: 0, log: 0, agreed: 0, applied, life }
         });
@@ -252,7 +259,7 @@ impl State {
     }
 
     fn publish_role(&mut self, id: u64) {
-        let voters = self.voters(id);
+        let voters = &self.members(id).voters;
         let controller = &self.controllers[&id];
         let Some(life) = &controller.life else { return };
         let (is_leader, before) = (life.lead.is_some(), life.role.get());
@@ -279,7 +286,7 @@ impl State {
     }
 
     /// After how long an answer of an awake controller is back.
-    fn round(&self, from: u64, to: u64) -> Option<Nanos> {
+    pub(super) fn round(&self, from: u64, to: u64) -> Option<Nanos> {
         let there = self.controllers.get(&to).filter(|to| to.is_awake()).is_some();
         let (to, back) = (self.way(from, to)?, self.way(to, from)?);
         there.then_some(to + back)
@@ -289,7 +296,14 @@ impl State {
 
     /// Who votes beside this controller.
     pub(super) fn others(&self, id: u64) -> Vec<u64> {
-        self.voters(id).keys().copied().filter(|other| *other != id).collect()
+        self.members(id).voters.keys().copied().filter(|other| *other != id).collect()
+    }
+
+    /// Who is sent the log of this controller while it leads.
+    fn receivers(&self, id: u64) -> Vec<u64> {
+        let mut receivers = self.others(id);
+        receivers.extend(self.members(id).learners.keys());
+        receivers
     }
 
     /// After how long a majority can have confirmed that this controller leads, if it can.
@@ -306,13 +320,13 @@ impl State {
 
     /// Whether a majority knows of no later term than the one that this controller leads.
     pub(super) fn still_leads(&self, id: u64, term: u64) -> bool {
-        let voters = self.voters(id);
+        let voters = &self.members(id).voters;
         let same = |id: &&u64| self.controllers.get(*id).is_some_and(|c| c.term <= term);
         let leads = self.controllers[&id].lead().is_some() && self.controllers[&id].term == term;
         leads && 2 * voters.keys().filter(same).count() > voters.len()
     }
 
-    /// How many entries each other voter lacks, and how long ago it has answered.
+    /// How many entries each other member lacks, and how long ago it has answered.
     pub(super) fn followers(&self, id: u64) -> BTreeMap<u64, (Option<u64>, Option<Nanos>)> {
         let controller = &self.controllers[&id];
         let Some(lead) = controller.lead() else { return BTreeMap::new() };
@@ -320,7 +334,7 @@ impl State {
         let lag =
             |other: &u64| lead.stored.get(other).map(|log| end - self.entries[*log].index.min(end));
         let since = |other: &u64| lead.heard.get(other).map(|at| exec::now() - at);
-        self.others(id).into_iter().map(|other| (other, (lag(&other), since(&other)))).collect()
+        self.receivers(id).into_iter().map(|other| (other, (lag(&other), since(&other)))).collect()
     }
 
     /// The indices of the last entry, and of the last one that is agreed on.

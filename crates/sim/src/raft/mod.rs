@@ -193,6 +193,14 @@ impl<RT: AsyncRuntime> Handle<RT> {
         }
     }
 
+    pub async fn removed(&self) {
+        match self {
+            Self::Raft(raft) => raft.removed().await,
+            // It is sent nothing any more, and nobody counts its vote.
+            Self::Fast(_) => std::future::pending().await,
+        }
+    }
+
     pub fn level(&self) -> Level {
         match self {
             Self::Raft(raft) => raft.level(),
@@ -203,7 +211,7 @@ impl<RT: AsyncRuntime> Handle<RT> {
     pub async fn levels(&self, further: Option<(u64, Peer)>) -> BTreeMap<u64, Level> {
         match self {
             Self::Raft(raft) => raft.levels(further).await,
-            Self::Fast(seat) => seat.levels(),
+            Self::Fast(seat) => seat.levels(further),
         }
     }
 
@@ -225,31 +233,6 @@ impl<RT: AsyncRuntime> Handle<RT> {
         }
     }
 
-    pub async fn add_controller(
-        &self,
-        id: u64,
-        peer: Peer,
-        deadline: Duration,
-    ) -> Result<(), MembershipError> {
-        match self {
-            Self::Raft(raft) => raft.add_controller(id, peer, deadline).await,
-            Self::Fast(seat) => {
-                seat.change_voters(|voters| _ = voters.insert(id, peer), deadline).await
-            }
-        }
-    }
-
-    pub async fn remove_controller(
-        &self,
-        id: u64,
-        deadline: Duration,
-    ) -> Result<(), MembershipError> {
-        match self {
-            Self::Raft(raft) => raft.remove_controller(id, deadline).await,
-            Self::Fast(seat) => seat.change_voters(|voters| _ = voters.remove(&id), deadline).await,
-        }
-    }
-
     pub fn group(&self) -> Option<(Group, Anchor)> {
         match self {
             Self::Raft(raft) => raft.group().map(|(group, anchor)| (group, Anchor::Raft(anchor))),
@@ -268,7 +251,10 @@ impl<RT: AsyncRuntime> Handle<RT> {
             (Self::Raft(raft), Anchor::Raft(anchor)) => {
                 raft.change_nodes(step, peer, anchor, deadline).await
             }
-            _ => Err(MembershipError::Refused("no plan of a fast run asks for it".to_owned())),
+            (Self::Fast(seat), Anchor::Fast(term)) => {
+                seat.change_nodes(step, peer, term, deadline).await
+            }
+            _ => unreachable!("a run has one kind of agreement"),
         }
     }
 }

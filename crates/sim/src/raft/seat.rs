@@ -2,7 +2,7 @@
 //!
 //! Owns the waiting for answers and the errors. Each answer says what the product's would.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use std::time::Duration;
 use quorate_world::exec::Nanos;
 use tokio::sync::oneshot;
 
-use super::agreement::{Agreement, Body, State, Views, Voters};
+use super::agreement::{Agreement, Body, Members, State, Views};
 use crate::Rt;
 use crate::consensus::kv::{Batch, Error, KvEngine as _};
 use crate::consensus::types::Proposal;
@@ -23,7 +23,7 @@ use crate::disk::Engine;
 use crate::domain::Reply;
 use crate::domain::level::Level;
 use crate::domain::mutant::{Mutant, without};
-use crate::domain::nodes::Group;
+use crate::domain::nodes::{Group, LAG_ENTRIES_MAX, Step};
 use crate::watch;
 
 const POLL: Duration = Duration::from_millis(10);
@@ -169,9 +169,9 @@ impl Seat {
     pub(super) fn metrics(&self) -> Metrics {
         let role = self.role().get();
         let asked = self.with(|state, id| {
-            (state.indices(id), (*state.voters(id)).clone(), state.followers(id))
+            (state.indices(id), (*state.members(id)).clone(), state.followers(id))
         });
-        let ((last, agreed), voters, followers) = asked.unwrap_or_default();
+        let ((last, agreed), Members { voters, learners }, followers) = asked.unwrap_or_default();
         let contact = |(id, (_, since)): (&u64, &(_, Option<Nanos>))| Some((*id, time((*since)?)));
         Metrics {
             state: if role.is_leader { "leader" } else { "follower" }.to_owned(),
@@ -182,7 +182,7 @@ impl Seat {
             snapshot: None,
             purged: None,
             voters,
-            learners: BTreeMap::new(),
+            learners,
             contacts: followers.iter().filter_map(contact).collect(),
             lag_entries: followers.iter().map(|(id, (lag, _))| (*id, *lag)).collect(),
             append_latency: Duration::ZERO,
@@ -191,7 +191,7 @@ impl Seat {
         }
     }
 
-    /// Voters that have answered within this time and lack so many entries at most.
+    /// Members that have answered within this time and lack so many entries at most.
     fn near(&self, within: Duration, lag_max: u64) -> Vec<(u64, u64)> {
         let followers = self.with(|state, id| state.followers(id)).unwrap_or_default();
         let near = followers.into_iter().filter_map(|(id, (lag, since))| {
@@ -238,19 +238,27 @@ impl Seat {
         }
     }
 
-    /// Changes who votes, by one at a time.
-    pub(super) async fn change_voters(
+    /// Takes one step of a change. Voters change by one at a time, so no membership is a joint one.
+    pub(super) async fn change_nodes(
         &self,
-        change: impl FnOnce(&mut Voters),
+        step: Step,
+        peer: Peer,
+        term: u64,
         deadline: Duration,
     ) -> Result<(), MembershipError> {
-        let (group, _) = self.group().ok_or(MembershipError::NotLeader { leader: None })?;
-        if !group.settled {
+        let (group, now) = self.group().ok_or(MembershipError::NotLeader { leader: None })?;
+        if !group.settled || now != term {
             return Err(MembershipError::InProgress);
         }
-        let mut voters = self.metrics().voters;
-        change(&mut voters);
-        let answered = self.append(Body::Voters(voters), deadline).await;
+        let Metrics { mut voters, mut learners, .. } = self.metrics();
+        match step {
+            Step::AddLearner(id) => _ = learners.insert(id, peer),
+            Step::Promote(id) => voters.extend(learners.remove_entry(&id)),
+            Step::RemoveVoter(id) => _ = voters.remove(&id),
+            Step::RemoveLearner(id) => _ = learners.remove(&id),
+            Step::Flatten | Step::HandOver | Step::Expire(_) => return Ok(()),
+        }
+        let answered = self.append(Body::Members(Members { voters, learners }), deadline).await;
         answered.map_err(MembershipError::Fatal)?.map(drop).ok_or(MembershipError::Unknown)
     }
 
@@ -258,20 +266,25 @@ impl Seat {
     pub(super) fn group(&self) -> Option<(Group, u64)> {
         let role = self.role().get();
         let (last, agreed) = self.with(|state, id| state.indices(id)).ok()?;
-        let near = self.near(2 * self.options().election_max, u64::MAX);
+        let near = self.near(2 * self.options().election_max, LAG_ENTRIES_MAX);
+        let Metrics { voters, learners, .. } = self.metrics();
         let group = Group {
             own: self.id(),
-            configs: vec![self.metrics().voters.into_keys().collect()],
-            learners: BTreeSet::new(),
+            configs: vec![voters.into_keys().collect()],
+            learners: learners.into_keys().collect(),
             settled: role.established && last == agreed,
             caught_up: near.into_iter().map(|(_, id)| id).collect(),
         };
         role.is_leader.then_some((group, role.term))
     }
 
-    pub(super) fn levels(&self) -> BTreeMap<u64, Level> {
+    /// All controllers of a world know the same level: this says which of them answer.
+    pub(super) fn levels(&self, further: Option<(u64, Peer)>) -> BTreeMap<u64, Level> {
         let near = self.near(2 * self.options().election_max, u64::MAX);
-        near.into_iter().map(|(_, id)| (id, self.options().level)).collect()
+        let answers = |to: &u64| matches!(self.with(|state, id| state.round(id, *to)), Ok(Some(_)));
+        let further = further.map(|(id, _)| id).filter(answers);
+        let all = near.into_iter().map(|(_, id)| id).chain(further);
+        all.map(|id| (id, self.options().level)).collect()
     }
 
     pub(super) fn shut_down(&self) {

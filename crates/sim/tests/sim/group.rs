@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use quorate_sim::domain::command::{Change, Command};
+use quorate_sim::domain::level::Level;
 use quorate_sim::domain::state::ClusterSpec;
 use quorate_sim::domain::types::{ClusterName, MemberName, WallMillis};
 use quorate_sim::node::nothing::NoDatabases;
@@ -247,8 +248,9 @@ fn faults_do_not_make_controllers_disagree() {
 
 #[test]
 fn controllers_come_and_go() {
-    for fast in [false, true] {
+    for (fast, upgraded) in [(false, false), (false, true), (true, false), (true, true)] {
         let mut plan = plan(21, 3, 1).fast(fast);
+        plan.settings.upgraded = upgraded;
         plan.horizon_ms = 60_000;
         let node = Who::Node(1);
         plan.faults =
@@ -265,15 +267,19 @@ fn controllers_come_and_go() {
             let part = sim.nodes()[leader(sim)].part().unwrap();
             part.raft.metrics().voters.keys().copied().collect()
         };
-        run(&sim, 12_000);
+        // A spare that starts beside the founders is refused, and its daemon starts again after 11 s.
+        run(&sim, 14_000);
         assert_eq!(voters(&sim), [1, 2, 3, 4]);
-        run(&sim, 8_000);
+        run(&sim, 6_000);
         assert_eq!(leader(&sim), 3);
         create(&sim, "a");
         run(&sim, 20_000);
-        assert_eq!(voters(&sim), [1, 3, 4, 102]);
-        until(&sim, "all but the first", 40_000, |sim| voters(sim) == [3, 4, 102]);
+        assert_eq!(voters(&sim), [1, 3, 4, 5]);
+        until(&sim, "all but the first", 40_000, |sim| voters(sim) == [3, 4, 5]);
         create(&sim, "b");
         all_have(&sim, &[1, 2, 3], 2);
+        let state = sim.observer().seen().newest.state.clone();
+        assert!(state.nodes.change.is_none() && state.nodes.is_gone(1) && state.nodes.is_gone(2));
+        assert_eq!(state.level, if upgraded { Level::KNOWN } else { plan.settings.spec.level() });
     }
 }

@@ -182,6 +182,8 @@ pub fn generate(seed: u64, profile: Profile) -> Plan {
         _ => topology(&mut rng, profile),
     };
     let mut settings = settings(&mut rng, &topology, beyond, lying);
+    // From a stream of its own: the rest of a seed's plan does not depend on it.
+    settings.upgraded = Rng::new(seed, 2).percent(75);
     adjust(&mut rng, profile, &mut topology, &mut settings);
     let first = match profile {
         Profile::Failsafe => failsafe::latecomer(&mut rng, &topology, &mut settings),
@@ -365,6 +367,7 @@ fn settings(rng: &mut Rng, topology: &Topology, beyond: bool, lying: bool) -> Se
         snapshot_entries: if rng.percent(40) { rng.scale(10, 400) } else { 2000 },
         keep_entries: if rng.percent(40) { rng.scale(5, 200) } else { 5000 },
         fast: false,
+        upgraded: false,
         workload,
         spec,
     }

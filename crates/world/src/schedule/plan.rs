@@ -166,6 +166,10 @@ pub struct Settings {
     /// Whether controllers agree by rules as simple as can be instead of by the product's Raft.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub fast: bool,
+    /// Whether controllers know all features, so that their leader raises the level to the highest.
+    /// Else they know only those that the specification asks for, as before the end of an upgrade.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub upgraded: bool,
     /// What clients do.
     pub workload: Workload,
     /// What the cluster is created with.

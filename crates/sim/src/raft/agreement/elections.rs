@@ -32,7 +32,7 @@ impl State {
             match leads {
                 // It gives the leadership up.
                 true if disk_stalled => _ = others.iter().any(|other| self.stand(*other, true)),
-                true if !quiet => others.iter().for_each(|other| self.send(id, *other)),
+                true if !quiet => self.send_to_all(id),
                 false if impatient => _ = self.stand(id, false),
                 _ => {}
             }
@@ -58,7 +58,7 @@ impl State {
         let Some(candidate) = self.controllers.get(&id).filter(|c| c.is_awake()) else {
             return false;
         };
-        let (voters, log, mut term) = (self.voters(id), candidate.log, candidate.term);
+        let (voters, log, mut term) = (&self.members(id).voters, candidate.log, candidate.term);
         if !voters.contains_key(&id) || candidate.lead().is_some() || candidate.is_stalled() {
             return false;
         }
@@ -73,7 +73,7 @@ impl State {
             };
             let has_leader = life.leader.is_some() || life.lead.is_some();
             let content = has_leader && now - heard < LEASE && !called;
-            let knows = self.voters(other).contains_key(&id);
+            let knows = self.members(other).voters.contains_key(&id);
             let complete = self.newest(log) >= self.newest(voter.log);
             term = term.max(voter.term);
             if !content && knows && complete && !voter.is_stalled() {

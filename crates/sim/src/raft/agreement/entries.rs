@@ -8,7 +8,7 @@ use std::sync::{Arc, PoisonError};
 use quorate_world::exec;
 use tokio::sync::oneshot;
 
-use super::{Body, Controller, Entry, State, note_voters};
+use super::{Body, Controller, Entry, State, note_members};
 use crate::consensus::kv::{Batch, Error, KvEngine as _};
 use crate::consensus::{Applied, FatalReason};
 use crate::domain::Reply;
@@ -27,22 +27,26 @@ impl State {
         let Some(controller) = leader else { return };
         let before = controller.log;
         let index = self.entries[before].index + 1;
-        let voters = match &body {
-            Body::Voters(voters) => Arc::new(voters.clone()),
-            _ => self.entries[before].voters.clone(),
+        let members = match &body {
+            Body::Members(members) => Arc::new(members.clone()),
+            _ => self.entries[before].members.clone(),
         };
-        self.entries.push(Entry { before, index, term: controller.term, body, voters });
+        self.entries.push(Entry { before, index, term: controller.term, body, members });
         controller.log = entry;
         let lead = controller.life.as_mut().and_then(|life| life.lead.as_mut());
         if let Some((lead, answer)) = lead.zip(answer) {
             lead.waiting.push((entry, answer));
         }
         self.write(id);
-        self.others(id).into_iter().for_each(|other| self.send(id, other));
+        self.send_to_all(id);
+    }
+
+    pub(super) fn send_to_all(&mut self, id: u64) {
+        self.receivers(id).into_iter().for_each(|other| self.send(id, other));
     }
 
     /// Sends a leader's log, which is a heartbeat, too.
-    pub(super) fn send(&mut self, from: u64, to: u64) {
+    fn send(&mut self, from: u64, to: u64) {
         let Some(delay) = self.way(from, to) else { return };
         let Controller { term, log, agreed, applied, .. } = &self.controllers[&from];
         let (term, log, agreed, applied) = (*term, *log, *agreed, applied.clone());
@@ -150,7 +154,7 @@ impl State {
 
     /// Whatever a majority has on disk is agreed on, from the first entry of the own term on.
     fn agree(&mut self, id: u64) {
-        let (controller, voters) = (&self.controllers[&id], self.voters(id));
+        let (controller, voters) = (&self.controllers[&id], &self.members(id).voters);
         let Some(lead) = controller.lead() else { return };
         let has =
             |log: usize, voter: &u64| lead.stored.get(voter).is_some_and(|s| self.begins(log, *s));
@@ -183,15 +187,15 @@ impl State {
                 Body::Proposal(command) => {
                     command.apply(Arc::make_mut(&mut applied.state), position)
                 }
-                Body::Voters(voters) => {
-                    note_voters(&mut applied, voters);
+                Body::Members(members) => {
+                    note_members(&mut applied, members);
                     Reply::default()
                 }
             };
             replies.insert(*number, reply);
         }
         (controller.agreed, controller.applied) = (last, Arc::new(applied));
-        let stays = self.entries[last].voters.contains_key(&id);
+        let stays = self.entries[last].members.voters.contains_key(&id);
         let Some(life) = &mut controller.life else { return };
         life.applied.send_replace(controller.applied.clone());
         let Some(lead) = &mut life.lead else { return };
