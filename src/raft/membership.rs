@@ -1,8 +1,8 @@
 //! Who votes: changes of the group's membership.
 //!
-//! Owns adding and removing one controller at a time. Both go through the log, so a second change
-//! is refused while one is under way. A node id belongs to one store for ever: a replaced host
-//! comes in under a new one.
+//! Owns the single steps by which `controller::change_nodes` adds and removes a controller. Each goes
+//! through the log, so a second one is refused while one is under way. A node id belongs to one
+//! store for ever: a replaced host comes in under a new one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -59,46 +59,6 @@ impl Anchor {
 type WriteError<RT> = RaftError<TypeConfig<RT>, ClientWriteError<TypeConfig<RT>>>;
 
 impl<RT: AsyncRuntime> Handle<RT> {
-    /// Adds a controller: first without a vote, then, once it has caught up, with one. The node
-    /// runs already, with an empty store and an id that was never used. Call it on the leader.
-    pub async fn add_controller(
-        &self,
-        id: u64,
-        peer: Peer,
-        deadline: Duration,
-    ) -> Result<(), MembershipError> {
-        if self.metrics().voters.contains_key(&id) {
-            return Err(MembershipError::Refused(format!("node {id} is a controller already")));
-        }
-        let change = async {
-            self.0.core.add_learner(id, peer, true).await?;
-            let voters = ChangeMembers::AddVoterIds(BTreeSet::from([id]));
-            self.0.core.change_membership(voters, true).await
-        };
-        self.outcome(RT::timeout(deadline, change).await)
-    }
-
-    /// Removes a controller, at once and for ever. Call it on the leader; a leader that removes
-    /// itself hands over first.
-    pub async fn remove_controller(
-        &self,
-        id: u64,
-        deadline: Duration,
-    ) -> Result<(), MembershipError> {
-        let voters = self.metrics().voters;
-        if !voters.contains_key(&id) {
-            return Err(MembershipError::Refused(format!("node {id} is no controller")));
-        }
-        if voters.len() == 1 {
-            return Err(MembershipError::Refused("it is the last controller".to_owned()));
-        }
-        let change = async {
-            let voters = ChangeMembers::RemoveVoters(BTreeSet::from([id]));
-            self.0.core.change_membership(voters, false).await
-        };
-        self.outcome(RT::timeout(deadline, change).await)
-    }
-
     /// The group as this node leads it, and what a step that rests on it is bound to.
     pub fn group(&self) -> Option<(Group, Anchor)> {
         let near = |lag: &Option<u64>| lag.is_some_and(|entries| entries <= LAG_ENTRIES_MAX);

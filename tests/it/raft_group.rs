@@ -10,6 +10,7 @@ use std::time::Duration;
 use futures_util::future::pending;
 use quorate::clock::BootClock;
 use quorate::domain::command::Change;
+use quorate::domain::nodes::Step;
 use quorate::domain::state::ClusterSpec;
 use quorate::domain::types::{ClusterName, MemberName, WallMillis};
 use quorate::domain::{Command, Reply};
@@ -20,8 +21,8 @@ use quorate::raft::kv_mem::KvMem;
 use quorate::raft::kv_rocks::KvRocks;
 use quorate::raft::runtime::BootRuntime;
 use quorate::raft::{
-    AsyncRuntime, BarrierError, FatalReason, FormationError, Handle, MembershipError, Method,
-    Options, Peer, ProposeError, Service, StartError, Starting, TransferError, Transport,
+    Anchor, AsyncRuntime, BarrierError, FatalReason, FormationError, Handle, MembershipError,
+    Method, Options, Peer, ProposeError, Service, StartError, Starting, TransferError, Transport,
     TransportError,
 };
 use tonic::service::Routes;
@@ -213,6 +214,35 @@ impl Group {
     }
 }
 
+/// Takes one step of a change once the group is ready for it, and gives what it was bound to.
+async fn take_step(leader: &Handle<Rt>, step: Step, peer: Peer) -> Anchor {
+    let mut bound = None;
+    until("the group is ready for a step", || {
+        bound = leader.group().filter(|(group, _)| match step {
+            Step::Promote(id) => group.settled && group.caught_up.contains(&id),
+            _ => group.settled,
+        });
+        bound.is_some()
+    })
+    .await;
+    let (_, anchor) = bound.unwrap();
+    leader.change_nodes(step, peer, anchor, WAIT_MAX).await.unwrap();
+    until("the step is published", || {
+        let moved = |(group, now): (quorate::domain::nodes::Group, _)| {
+            group.settled && group.configs.len() == 1 && now != anchor
+        };
+        leader.group().is_some_and(moved)
+    })
+    .await;
+    anchor
+}
+
+/// Lets a node that runs already learn, and then vote.
+pub(crate) async fn take_in(leader: &Handle<Rt>, id: u64, peer: Peer) {
+    take_step(leader, Step::AddLearner(id), peer).await;
+    take_step(leader, Step::Promote(id), Peer::default()).await;
+}
+
 /// A command that shows in [`count`]: it creates a cluster with a name of its own.
 pub(crate) fn add() -> Command {
     static NEXT: AtomicU64 = AtomicU64::new(0);
@@ -395,11 +425,10 @@ fn a_lost_controller_is_replaced_under_a_new_id() {
         let leader = group.leader(&[1, 2]).await;
         let other = 3 - leader;
         let handle = group.nodes[&leader].clone();
-        let refused = group.nodes[&other].remove_controller(3, SHORT).await;
-        assert!(matches!(refused, Err(MembershipError::NotLeader { .. })), "{refused:?}");
-        handle.remove_controller(3, WAIT_MAX).await.unwrap();
-        let again = handle.remove_controller(3, SHORT).await;
-        assert!(matches!(again, Err(MembershipError::Refused(_))), "{again:?}");
+        assert!(group.nodes[&other].group().is_none(), "only a leader takes steps");
+        let before = take_step(&handle, Step::RemoveVoter(3), Peer::default()).await;
+        let late = handle.change_nodes(Step::RemoveVoter(other), Peer::default(), before, SHORT);
+        assert_eq!(late.await, Err(MembershipError::InProgress), "the membership has moved on");
 
         group.stores.insert(4, KvMem::new());
         let mut among = members(4);
@@ -407,7 +436,7 @@ fn a_lost_controller_is_replaced_under_a_new_id() {
         let peer = among[&4].clone();
         let starting = group.open_among(4, among).await;
         group.nodes.insert(4, starting.start().await.unwrap());
-        handle.add_controller(4, peer, WAIT_MAX).await.unwrap();
+        take_in(&handle, 4, peer).await;
         let voters = handle.metrics().voters.into_keys().collect::<Vec<_>>();
         assert_eq!(voters, [1, 2, 4]);
         group.all_have(1).await;

@@ -13,7 +13,7 @@ use quorate::raft::{
 use quorate::rescue::receipt::Receipt;
 use quorate::rescue::recover::{self, Plan, Statement};
 
-use crate::raft_group::{Group, Rt, SHORT, WAIT_MAX, add, count, members, run, until};
+use crate::raft_group::{Group, Rt, SHORT, WAIT_MAX, add, count, members, run, take_in, until};
 
 const AT: WallMillis = WallMillis(1_700_000_000_000);
 
@@ -151,7 +151,7 @@ fn a_recovered_group_survives_restarts_and_grows_again() {
         let node = joined.await.unwrap().unwrap();
         assert_eq!(node.generation(), generation);
         group.leader(&[2]).await;
-        group.nodes[&2].add_controller(4, both[&4].clone(), WAIT_MAX).await.unwrap();
+        take_in(&group.nodes[&2], 4, both[&4].clone()).await;
         group.nodes.insert(4, node);
         assert_eq!(group.add(&[2, 4]).await, 44);
         group.all_have(44).await;
