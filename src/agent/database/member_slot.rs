@@ -5,8 +5,8 @@
 
 use std::collections::BTreeSet;
 
-use super::slots::PREFIX;
 use super::{PgDatabase, lock};
+use crate::agent::steps::slots::PREFIX;
 use crate::domain::alarm::NoticeCode;
 use crate::postgres::connect::Error;
 use crate::postgres::sql::Session;

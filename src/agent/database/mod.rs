@@ -85,7 +85,7 @@ mod wal;
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use super::driver::{
@@ -93,7 +93,7 @@ use super::driver::{
     RunRole, RunState, Seen, StartMode, Started, Survey, Tree, Unready, Upkeep, UpkeepDuty,
 };
 use super::hooks::Hooks;
-use super::steps::{Readying, Walsenders};
+use super::steps::{Awake, Readying, Walsenders};
 use crate::domain::adoption::Adoptable;
 use crate::domain::alarm::{NOTICES_MAX, NoticeCode};
 use crate::domain::archive::Archived;
@@ -233,7 +233,7 @@ struct Life {
     /// What the server was when it was taken over.
     taken_over: Option<RunRole>,
     /// Slots of the other members.
-    slots: slots::Watch,
+    slots: super::steps::slots::Watch,
     /// Slots of others.
     others: others::Watch,
     /// Whether PostgreSQL would start again.
@@ -260,6 +260,12 @@ impl Memory {
 /// that no lock is held meanwhile; one that is dropped midway drops its connection with it.
 #[derive(Default)]
 struct Held(Mutex<Option<Session>>);
+
+/// The time by which `crate::agent::steps` counts how long something lasts.
+fn awake() -> Awake {
+    static BEGUN: LazyLock<Instant> = LazyLock::new(Instant::now);
+    BEGUN.elapsed()
+}
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     // Nothing is left half-changed by what runs under these locks.

@@ -14,9 +14,9 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 
 use super::error::{self, Result};
-use super::slots::{ARCHIVE, PREFIX, is_worth_a_move};
 use super::{PgDatabase, lock};
 use crate::agent::driver::{Upkeep, UpkeepDuty};
+use crate::agent::steps::slots::{ARCHIVE, PREFIX, is_worth_a_move};
 use crate::domain::alarm::{Alarm, AlarmCode, NoticeCode};
 use crate::domain::observation::{CLIENT_SLOTS_MAX, ClientSlot};
 use crate::domain::types::{Lsn, SystemId};
@@ -256,7 +256,7 @@ impl PgDatabase {
             out_of_room: duty.out_of_room,
             places: places(table, &own, &wanted),
         };
-        let now = Instant::now();
+        let now = super::awake();
         let steps = steps(&view, |name| lock(&self.memory).life.slots.idle(name, now));
         // Before they are there: one that nobody remembers would stay for ever.
         let made = steps.iter().filter(|(_, step)| *step == Step::Make);

@@ -4,8 +4,8 @@
 //! often as slots are looked after.
 
 use super::error::{self, Result};
-use super::slots::ARCHIVE;
 use super::{PgDatabase, lock};
+use crate::agent::steps::slots::ARCHIVE;
 use crate::domain::alarm::{Alarm, AlarmCode};
 use crate::domain::types::Lsn;
 use crate::postgres::connect::{self, Row};

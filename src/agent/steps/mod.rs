@@ -14,6 +14,7 @@
 //!   settings   a primary's settings, written and in force
 //!   ready      what the last checkpoint would have to write is written before a stop
 //!   stop       the target has everything, then the server ends in order, or its tree is killed
+//!   slots      between such changes: which slots the other members have here
 //! ```
 
 pub mod barrier;
@@ -23,6 +24,7 @@ pub mod promote;
 pub mod ready;
 pub mod seal;
 mod settings;
+pub mod slots;
 pub mod stop;
 mod walsenders;
 
@@ -41,6 +43,10 @@ pub use settings::InForce;
 pub use walsenders::{NAMES_CHANGED, Walsenders};
 
 type Result<T> = std::result::Result<T, Error>;
+
+/// A reading of CLOCK_MONOTONIC, from whatever beginning. It stands still while the machine is
+/// suspended: nobody is given up for a time in which nothing was seen of it.
+pub type Awake = Duration;
 
 /// A running PostgreSQL, by one call each: what it says, what it does itself, and the histories in its
 /// log. Every call has a deadline of its own. What cannot be asked now is [`Error::NotReady`].

@@ -168,6 +168,11 @@ impl Machine {
         BootTime::from_nanos(exec::boot_time(self.0.id))
     }
 
+    /// Its CLOCK_MONOTONIC.
+    pub(super) fn awake_for(&self) -> crate::agent::steps::Awake {
+        Duration::from_nanos(exec::monotonic(self.0.id))
+    }
+
     pub(super) fn lock(&self) -> MutexGuard<'_, Inner> {
         // Nothing is left half-changed by what runs under it.
         self.0.inner.lock().unwrap_or_else(PoisonError::into_inner)

@@ -85,7 +85,7 @@ struct Memory {
     settled: Option<Settings>,
     installed: Option<Settings>,
     known_primary: bool,
-    slots: upkeep::Watch,
+    slots: crate::agent::steps::slots::Watch,
     notices: Vec<(NoticeCode, String)>,
 }
 
