@@ -14,6 +14,7 @@ use tokio_postgres::{Config, NoTls, Socket};
 use super::access::DATABASE;
 use super::connect::{APPLICATION_NAME, Connection, Error, Row, Target, literal};
 use super::credentials::Login;
+pub use super::shown::{Place, Standing, Writes};
 use super::status::{self, SlotEntry};
 use super::tls;
 use super::wal::Segment;
@@ -31,44 +32,6 @@ pub struct Remote {
     pub login: Login,
     /// Whether it is asked only over an encrypted connection. Else it is where both sides can.
     pub encrypted: bool,
-}
-
-/// What a server says about where it is.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Place {
-    /// Its system identifier.
-    pub system_id: SystemId,
-    /// What it writes; `None` for a standby.
-    pub writes: Option<Writes>,
-    /// Timeline of its last checkpoint.
-    pub checkpoint_timeline: Timeline,
-}
-
-/// What a primary writes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Writes {
-    /// The timeline.
-    pub timeline: Timeline,
-    /// WAL is flushed to here.
-    pub flush: Lsn,
-}
-
-/// What a standby says about what it follows.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Standing {
-    /// Its system identifier.
-    pub system_id: SystemId,
-    /// Whether it is a standby.
-    pub in_recovery: bool,
-    /// `quorate.role` of its settings.
-    pub role: Option<String>,
-    /// `quorate.epoch` of its settings: the epoch that it has promised, and follows where its role
-    /// is that of a standby.
-    pub epoch: Option<u64>,
-    /// Whether its walreceiver is connected.
-    pub receives: bool,
-    /// End of the WAL that it has.
-    pub end: Option<Lsn>,
 }
 
 /// A member's slot on another member.

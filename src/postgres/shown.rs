@@ -1,11 +1,14 @@
 //! What a running server shows of itself, as plain values.
 //!
 //! Owns their types alone: the steps of a change of leadership judge by them, whether PostgreSQL is a
-//! real one ([`super::status`] asks it) or a simulated one.
+//! real one ([`super::status`] asks it) or a simulated one. What others are told can be serialised,
+//! since a simulated network carries bytes.
 
 use std::collections::BTreeMap;
 
-use crate::domain::types::{Lsn, Timeline};
+use serde::{Deserialize, Serialize};
+
+use crate::domain::types::{Lsn, SystemId, Timeline};
 
 /// `application_name` of a copy's connections, and its label. No member can have this name, so a copy
 /// never counts as a synchronous standby.
@@ -140,6 +143,44 @@ pub struct PrimaryStatus {
     pub walsenders: Vec<Walsender>,
     /// Its slots, by name.
     pub slots: BTreeMap<String, Slot>,
+}
+
+/// What a server says about where it is.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Place {
+    /// Its system identifier.
+    pub system_id: SystemId,
+    /// What it writes; `None` for a standby.
+    pub writes: Option<Writes>,
+    /// Timeline of its last checkpoint.
+    pub checkpoint_timeline: Timeline,
+}
+
+/// What a primary writes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Writes {
+    /// The timeline.
+    pub timeline: Timeline,
+    /// WAL is flushed to here.
+    pub flush: Lsn,
+}
+
+/// What a standby says about what it follows.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Standing {
+    /// Its system identifier.
+    pub system_id: SystemId,
+    /// Whether it is a standby.
+    pub in_recovery: bool,
+    /// `quorate.role` of its settings.
+    pub role: Option<String>,
+    /// `quorate.epoch` of its settings: the epoch that it has promised, and follows where its role
+    /// is that of a standby.
+    pub epoch: Option<u64>,
+    /// Whether its walreceiver is connected.
+    pub receives: bool,
+    /// End of the WAL that it has.
+    pub end: Option<Lsn>,
 }
 
 #[cfg(test)]

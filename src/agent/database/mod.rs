@@ -93,6 +93,7 @@ use super::driver::{
     RunRole, RunState, Seen, StartMode, Started, Survey, Tree, Unready, Upkeep, UpkeepDuty,
 };
 use super::hooks::Hooks;
+use super::steps::following::Following;
 use super::steps::{Awake, Readying, Walsenders};
 use crate::domain::adoption::Adoptable;
 use crate::domain::alarm::{NOTICES_MAX, NoticeCode};
@@ -213,7 +214,7 @@ struct Life {
     /// Whether it was started here.
     started: bool,
     /// What the running standby follows, and how that goes.
-    following: Option<observe::Following>,
+    following: Option<Following>,
     /// Whether the server is known to have been sealed ever since its start.
     only_sealed: bool,
     /// The settings of the running standby for when it has found its primary.

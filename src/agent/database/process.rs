@@ -11,10 +11,10 @@ use tokio::sync::watch;
 use tracing::{info, warn};
 
 use super::error::{self, Result, timed_out};
-use super::observe::Following;
 use super::specification::may_be_too_low;
-use super::{PgDatabase, blocking, lock};
+use super::{PgDatabase, awake, blocking, lock};
 use crate::agent::driver::{Attached, Emptiness, Error, StartMode, Started, Tree};
+use crate::agent::steps::following::Following;
 use crate::agent::steps::stop;
 use crate::domain::observation::Fencing;
 use crate::domain::state::ClusterSpec;
@@ -139,7 +139,7 @@ impl PgDatabase {
             let attached = self.attached(&held, status.deadline).await;
             if let Some(run) = &attached.run {
                 let mut memory = lock(&self.memory);
-                memory.life.following = Following::of_run(&run.role);
+                memory.life.following = Following::of_run(&run.role, awake());
                 memory.life.taken_over = Some(run.role.clone());
             }
             self.recall_encryption().await;
@@ -167,7 +167,7 @@ impl PgDatabase {
             StartMode::Sealed { promise } => (conf::Role::Sealed { promised: *promise }, None),
             StartMode::Following(duty) => {
                 let role = self.standby_role(duty, false).await?;
-                (role, Some(Following::new(duty.streams_from().1)))
+                (role, Some(Following::new(duty.streams_from().1, awake())))
             }
         };
         let settings = &self.settings;

@@ -8,10 +8,10 @@ use tracing::info;
 
 use super::conf::Role;
 use super::error::{self, Result};
-use super::observe::Following;
 use super::{PgDatabase, blocking, lock};
 use crate::agent::driver::{Error, UpkeepDuty};
 use crate::agent::steps::NAMES_CHANGED;
+use crate::agent::steps::following::Following;
 use crate::domain::alarm::{Alarm, AlarmCode};
 use crate::postgres::manual_edits;
 use crate::postgres::sql::Session;

@@ -1,7 +1,7 @@
 //! Data directories, and following a primary: initdb and follow.
 //!
-//! Owns what is asked of the primary before and after. The primary is asked itself, never a list:
-//! what answers as a standby, or on another timeline, is no source.
+//! Owns the single questions to other members. What is made of the answers is for
+//! `crate::agent::steps::source`.
 
 use std::time::{Duration, Instant};
 
@@ -9,31 +9,30 @@ use tracing::info;
 
 use super::conf::{Role, host_and_port};
 use super::error::{self, Result, timed_out};
-use super::observe::Following;
-use super::{PgDatabase, blocking, lock};
+use super::{PgDatabase, awake, blocking, lock};
 use crate::agent::driver::{Error, Examined};
+use crate::agent::steps::following::Following;
+pub(super) use crate::agent::steps::source::QUESTION;
+use crate::agent::steps::{Awake, source};
 use crate::domain::desired::{FollowDuty, Upstream};
 use crate::domain::observation::Data;
 use crate::domain::record::DataMark;
 use crate::domain::state::ClusterSpec;
-use crate::domain::types::{Epoch, Lsn, SystemId};
+use crate::domain::types::{Epoch, Lsn, SystemId, Timeline};
 use crate::postgres::basebackup::Source;
 use crate::postgres::controldata::{self, ClusterState, DataDirectory};
 use crate::postgres::files;
 use crate::postgres::history;
 use crate::postgres::initdb;
-use crate::postgres::remote::{Place, Remote};
+use crate::postgres::remote::{Place, Remote, Standing};
 use crate::postgres::sql::Session;
-use crate::postgres::volume;
+use crate::postgres::{volume, wal};
+use crate::runtime::BootRuntime;
 
 /// How long a reload may take to reach our session.
 const RELOAD: Duration = Duration::from_secs(2);
 const POLL: Duration = Duration::from_millis(2);
-/// How long a question to the primary may take.
-pub(super) const QUESTION: Duration = Duration::from_secs(3);
-/// How long a primary is waited for before a rewind or a copy.
-const SOURCE: Duration = Duration::from_secs(10);
-const SOURCE_POLL: Duration = Duration::from_millis(100);
+
 impl PgDatabase {
     pub(super) async fn inspect(&self) -> Result<Data> {
         self.turning.ended().await?;
@@ -126,7 +125,7 @@ impl PgDatabase {
         await_follow(&mut session, duty.epoch).await?;
         self.worker.put(session);
         let mut memory = lock(&self.memory);
-        memory.life.following = Some(Following::new(duty.streams_from().1));
+        memory.life.following = Some(Following::new(duty.streams_from().1, awake()));
         memory.life.settled = Some(settled);
         Ok(())
     }
@@ -175,37 +174,11 @@ impl PgDatabase {
         standby: &Upstream,
         spec: &ClusterSpec,
     ) -> Result<()> {
-        // How far the primary is, is good to know; that it does not answer here says nothing of
-        // the standby.
-        let (end, primary) =
-            tokio::join!(self.check_promise(duty, standby), self.primary_position(duty));
-        let (end, primary) = (end?, primary.map(|(_, lsn)| lsn).unwrap_or_default());
-        let behind = primary.0.saturating_sub(end.0);
-        if behind > spec.sync_lag_bytes_max {
-            let member = &standby.member;
-            return Err(Error::NotReady(format!("{member} itself is {behind} bytes behind")));
-        }
-        Ok(())
+        source::check_standby(self, duty, standby, spec).await
     }
 
-    /// Whether a standby has promised the duty's epoch and follows it: then it takes no WAL of an
-    /// older one for ever, and what it has is of the duty's lineage. Returns where its WAL ends.
     pub(super) async fn check_promise(&self, duty: &FollowDuty, standby: &Upstream) -> Result<Lsn> {
-        let remote = self.remote(&standby.address)?;
-        let standing = self.heard(&remote, remote.standing(QUESTION).await).await?;
-        self.check_foreign(standing.system_id).await?;
-        let role = standing.role.as_deref().unwrap_or("nothing");
-        let epoch = standing.epoch.unwrap_or(0);
-        let why = if !standing.in_recovery {
-            "it is no standby".to_owned()
-        } else if role != "standby" || epoch != duty.epoch.0 {
-            format!("it is {role} of epoch {epoch}, not standby of epoch {}", duty.epoch)
-        } else if !standing.receives {
-            "it does not stream itself".to_owned()
-        } else {
-            return Ok(standing.end.unwrap_or_default());
-        };
-        Err(Error::NotReady(format!("{} cannot serve: {why}", standby.member)))
+        source::check_promise(self, duty, standby).await
     }
 
     pub(super) async fn source(&self, address: &str, user: &str) -> Result<Source> {
@@ -223,62 +196,56 @@ impl PgDatabase {
     }
 
     pub(super) async fn primary_position(&self, duty: &FollowDuty) -> Result<(Epoch, Lsn)> {
-        let remote = self.remote(&duty.address)?;
-        let place = self.heard(&remote, remote.place(QUESTION).await).await?;
-        match place.writes {
-            Some(writes) if writes.timeline == duty.epoch.timeline() => {
-                Ok((duty.epoch, writes.flush))
-            }
-            Some(writes) => {
-                let (primary, found) = (&duty.primary, writes.timeline);
-                Err(Error::NotReady(format!(
-                    "{primary} writes timeline {found}, not {}",
-                    duty.epoch
-                )))
-            }
-            None => Err(Error::NotReady(format!("{} is a standby", duty.primary))),
-        }
+        source::primary_position(self, duty).await
     }
 
-    /// Waits until the primary leads its epoch, and with `checkpoint` until it has done a
-    /// checkpoint in it: before that nothing can be judged by its control file.
     pub(super) async fn await_primary(&self, duty: &FollowDuty, checkpoint: bool) -> Result<Place> {
-        let wanted = duty.epoch.timeline();
-        let begun = Instant::now();
-        loop {
-            let remote = self.remote(&duty.address)?;
-            let why = match self.heard(&remote, remote.place(QUESTION).await).await {
-                Ok(place) => match place.writes {
-                    Some(w)
-                        if w.timeline == wanted
-                            && (!checkpoint || place.checkpoint_timeline == wanted) =>
-                    {
-                        return Ok(place);
-                    }
-                    Some(w) if w.timeline == wanted => {
-                        "it has not done a checkpoint in its epoch".to_owned()
-                    }
-                    Some(w) => format!("it writes timeline {}, not {wanted}", w.timeline),
-                    None => "it is a standby".to_owned(),
-                },
-                Err(e) => e.to_string(),
-            };
-            if begun.elapsed() >= SOURCE {
-                let primary = &duty.primary;
-                return Err(Error::NotReady(format!("{primary} cannot be copied from yet: {why}")));
-            }
-            tokio::time::sleep(SOURCE_POLL).await;
-        }
+        source::await_primary::<BootRuntime>(self, duty, checkpoint).await
     }
 
-    /// Data of another cluster is never taken, and never replaced.
     pub(super) async fn check_foreign(&self, found: SystemId) -> Result<()> {
-        match self.load_record().await?.and_then(|r| r.system_id) {
-            Some(expected) if expected != found => Err(Error::Failed(format!(
-                "the primary has system identifier {found}, but this member belongs to {expected}"
-            ))),
-            _ => Ok(()),
-        }
+        source::check_foreign(self, found).await
+    }
+}
+
+impl source::Asker for PgDatabase {
+    type Remote = Remote;
+
+    fn now(&self) -> Awake {
+        awake()
+    }
+
+    fn remote(&self, address: &str) -> Result<Remote> {
+        self.remote(address)
+    }
+
+    async fn place(&self, remote: &Remote, deadline: Duration) -> Result<Place> {
+        self.heard(remote, remote.place(deadline).await).await
+    }
+
+    async fn standing(&self, remote: &Remote, deadline: Duration) -> Result<Standing> {
+        self.heard(remote, remote.standing(deadline).await).await
+    }
+
+    async fn has_wal(&self, remote: &Remote, lsn: Lsn, deadline: Duration) -> Result<bool> {
+        remote.has_wal(lsn, self.segment_bytes().await?, deadline).await.map_err(error::sql)
+    }
+
+    async fn system_id(&self) -> Result<Option<SystemId>> {
+        Ok(self.load_record().await?.and_then(|record| record.system_id))
+    }
+
+    async fn segment_bytes(&self) -> Result<u64> {
+        self.segment_bytes().await
+    }
+
+    async fn newest_timeline_at(&self, lsn: Lsn) -> Result<Option<Timeline>> {
+        let (dir, bytes) = (self.settings.layout.wal_dir(), self.segment_bytes().await?);
+        Ok(blocking(move || wal::newest_timeline_at(&dir, lsn, bytes)).await?.ok())
+    }
+
+    fn following<T>(&self, look: impl FnOnce(&mut Following) -> T) -> Option<T> {
+        lock(&self.memory).life.following.as_mut().map(look)
     }
 }
 

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use super::conf::Files;
 use super::error::{self, Result};
 use super::settings_report::held_alarms;
-use super::{PgDatabase, lock};
+use super::{PgDatabase, awake, lock};
 use crate::agent::driver::{Upkeep, UpkeepDuty};
 use crate::domain::alarm::{Alarm, AlarmCode};
 use crate::domain::specification::{PendingSetting, SettingsReport};
@@ -20,8 +20,6 @@ use crate::postgres::status::PrimaryStatus;
 
 /// How often weakened commits are looked for.
 const WEAKENED_EVERY: Duration = Duration::from_secs(30);
-/// How long a standby looks for its primary without a pause.
-const EAGER_MAX: Duration = Duration::from_secs(10);
 /// So many roles and databases are told of one by one.
 const WEAKENED_MAX: usize = 12;
 /// So many names are listed in one text.
@@ -86,8 +84,7 @@ impl PgDatabase {
         let streams = standby.is_some_and(|s| s.receiver_status.as_deref() == Some("streaming"));
         let settled = {
             let memory = lock(&self.memory);
-            let long =
-                memory.life.following.as_ref().is_none_or(|f| f.begun.elapsed() >= EAGER_MAX);
+            let long = memory.life.following.as_ref().is_none_or(|f| !f.is_eager(awake()));
             // One that looks for a primary that is gone would fill its log.
             let settled = if streams || long { memory.life.settled.clone() } else { None };
             // The operator's part may have changed since.

@@ -1,4 +1,5 @@
-//! The steps of a change of leadership: what is asked of PostgreSQL, and in which order.
+//! The steps of a change of leadership, and of what keeps standbys ready for one: what is asked of
+//! PostgreSQL, and in which order.
 //!
 //! Owns that order, on which it rests that no acknowledged write is lost. Behind [`Server`] and
 //! [`Driver`] stands a real PostgreSQL (`agent::database`) or a simulated one, which offer single calls
@@ -15,16 +16,20 @@
 //!   ready      what the last checkpoint would have to write is written before a stop
 //!   stop       the target has everything, then the server ends in order, or its tree is killed
 //!   slots      between such changes: which slots the other members have here
+//!   source     whether another member can be followed or copied from
+//!   following  why a standby gets no WAL
 //! ```
 
 pub mod barrier;
 pub mod confirm;
+pub mod following;
 pub mod open;
 pub mod promote;
 pub mod ready;
 pub mod seal;
 mod settings;
 pub mod slots;
+pub mod source;
 pub mod stop;
 mod walsenders;
 

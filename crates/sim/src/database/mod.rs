@@ -47,7 +47,8 @@ use crate::agent::driver::{
     Asked, Attached, CopyRoom, Database, Emptiness, Error, Examined, Position, Progress, Rewound,
     RunState, Seen, StartMode, Started, Survey, Tree, Unready, Upkeep, UpkeepDuty,
 };
-use crate::agent::steps::{Readying, Walsenders};
+use crate::agent::steps::following::Following;
+use crate::agent::steps::{Readying, Walsenders, source};
 use crate::domain::alarm::NoticeCode;
 use crate::domain::desired::{FollowDuty, Upstream};
 use crate::domain::health::{Activity, Answer, Question, Vitals};
@@ -58,7 +59,7 @@ use crate::domain::state::ClusterSpec;
 use crate::domain::sync::SyncConfig;
 use crate::domain::types::{BootTime, Epoch, GuardId, Lsn, MemberName, SystemId};
 use crate::node::{MakeDatabase, Place, Surroundings};
-use crate::watch;
+use crate::{Rt, watch};
 
 pub use machine::Machine;
 
@@ -80,7 +81,7 @@ struct Memory {
     checkpointed: bool,
     /// The checkpoints that are written before an ordered stop.
     readying: Option<Readying>,
-    following: Option<observe::Following>,
+    following: Option<Following>,
     /// The settings of the running standby for when it has found its primary.
     settled: Option<Settings>,
     installed: Option<Settings>,
@@ -264,7 +265,7 @@ impl Database for SimDatabase {
         standby: &Upstream,
         spec: &ClusterSpec,
     ) -> Result<()> {
-        self.check_standby(duty, standby, spec).await
+        source::check_standby(self, duty, standby, spec).await
     }
 
     async fn follow(&self, duty: &FollowDuty, _spec: &ClusterSpec) -> Result<()> {
@@ -312,7 +313,7 @@ impl Database for SimDatabase {
     }
 
     async fn may_rewind(&self, duty: &FollowDuty) -> Result<()> {
-        self.await_primary(duty, true).await.map(drop)
+        source::await_primary::<Rt>(self, duty, true).await.map(drop)
     }
 
     async fn rewind(&self, duty: &FollowDuty, _spec: &ClusterSpec) -> Result<Rewound> {
@@ -341,7 +342,7 @@ impl Database for SimDatabase {
     }
 
     async fn primary_position(&self, duty: &FollowDuty) -> Result<(Epoch, Lsn)> {
-        self.primary_position(duty).await
+        source::primary_position(self, duty).await
     }
 
     async fn observe(&self) -> Result<Seen> {

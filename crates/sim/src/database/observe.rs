@@ -8,58 +8,15 @@ use quorate_world::pg::{Refused, Server, Status};
 
 use super::SimDatabase;
 use super::machine::STATEMENT;
-use super::remote::Remote;
 use super::settings::member_of;
 use crate::Rt;
-use crate::agent::driver::{Error, RunRole, Seen};
+use crate::agent::driver::{Error, Seen};
 use crate::agent::steps::Walsenders;
+use crate::agent::steps::following::lacks_wal;
 use crate::domain::health::{Activity, Answer, Question, Vitals};
 use crate::domain::observation::StandbyProgress;
-use crate::domain::types::{BootTime, Lsn};
+use crate::domain::types::Lsn;
 use crate::raft::AsyncRuntime as _;
-
-/// How long a standby may wait for WAL without getting any before its primary is asked why.
-const SILENT: Duration = Duration::from_secs(1);
-/// How often in a row a standby must be seen to stream until it is believed.
-const STREAMING_SEEN_MIN: u32 = 3;
-/// How often the primary is asked.
-const ASK_EVERY: Duration = Duration::from_secs(5);
-/// How long the primary may take to answer.
-const ASK: Duration = Duration::from_millis(600);
-
-/// What the running standby follows, and how that goes: as in production's `observe.rs`.
-#[derive(Debug, Clone)]
-pub(super) struct Following {
-    address: String,
-    /// Since when it is followed.
-    pub begun: BootTime,
-    silent_since: BootTime,
-    replay: Lsn,
-    seen_streaming: u32,
-    asked: Option<BootTime>,
-    lacks: Option<String>,
-}
-
-impl Following {
-    pub fn new(address: &str, now: BootTime) -> Self {
-        Self {
-            address: address.to_owned(),
-            begun: now,
-            silent_since: now,
-            replay: Lsn(0),
-            seen_streaming: 0,
-            asked: None,
-            lacks: None,
-        }
-    }
-
-    pub fn of_run(role: &RunRole, now: BootTime) -> Option<Self> {
-        match role {
-            RunRole::Following { address, .. } => Some(Self::new(address, now)),
-            _ => None,
-        }
-    }
-}
 
 impl SimDatabase {
     pub(super) async fn observe(&self) -> Result<Seen, Error> {
@@ -80,69 +37,8 @@ impl SimDatabase {
 
     async fn seen_standby(&self, status: &Status) -> Seen {
         let (replay, flushed, streaming) = (status.replay, status.flushed, status.streaming);
-        let lacks_wal = match streaming {
-            Some(_) => {
-                let now = self.machine.now();
-                if let Some(following) = &mut self.memory().following {
-                    following.seen_streaming = following.seen_streaming.saturating_add(1);
-                    if following.seen_streaming >= STREAMING_SEEN_MIN {
-                        following.silent_since = now;
-                        following.lacks = None;
-                    }
-                }
-                None
-            }
-            None => self.lacks_wal(status.rests, replay, flushed).await,
-        };
+        let lacks_wal = lacks_wal(self, streaming.is_some(), status.rests, replay, flushed).await;
         Seen::Standby { replay, flushed, streaming, lacks_wal, primary_end: status.primary_end }
-    }
-
-    /// Asks the primary, from time to time, whether it can still serve a standby that has flushed
-    /// to `flushed`.
-    async fn lacks_wal(&self, awaits: bool, replay: Lsn, flushed: Lsn) -> Option<String> {
-        let now = self.machine.now();
-        let address = {
-            let mut memory = self.memory();
-            let following = memory.following.as_mut()?;
-            following.seen_streaming = 0;
-            if replay != following.replay {
-                following.replay = replay;
-                following.silent_since = now;
-            }
-            let due = following.asked.is_none_or(|at| now.since(at) >= ASK_EVERY);
-            if now.since(following.silent_since) < SILENT || !due || !awaits {
-                return following.lacks.clone();
-            }
-            following.asked = Some(now);
-            following.address.clone()
-        };
-        let lacks = self.ask_for_wal(&address, flushed).await.ok().flatten();
-        if let Some(following) = &mut self.memory().following
-            && following.address == address
-        {
-            following.lacks.clone_from(&lacks);
-        }
-        lacks
-    }
-
-    async fn ask_for_wal(&self, address: &str, flushed: Lsn) -> Result<Option<String>, Error> {
-        let remote = Remote::new(&self.machine, address);
-        let Some((writes, end)) = remote.place(ASK).await?.writes else { return Ok(None) };
-        let own = {
-            let inner = self.machine.lock();
-            inner.host.server.dir().and_then(|dir| dir.wal.newest_timeline_at(flushed))
-        };
-        if let Some(own) = own.filter(|own| *own > writes) {
-            return Ok(Some(format!(
-                "its log is of timeline {own}, and {address} writes {writes}"
-            )));
-        }
-        let segment = quorate_world::pg::wal::SEGMENT;
-        let segment_end = flushed.0 - flushed.0 % segment + segment;
-        if end.0 >= segment_end && !remote.has_wal(flushed, ASK).await? {
-            return Ok(Some(format!("{address} does not have WAL of {flushed} any more")));
-        }
-        Ok(None)
     }
 
     // ---- health ----

@@ -7,10 +7,10 @@ use quorate_world::pg::DataDir;
 use quorate_world::pg::guard::Refusal;
 
 use super::machine::{Inner, Machine, TreeNews, timed_out};
-use super::observe::Following;
 use super::settings::Role;
 use super::{Memory, SimDatabase};
 use crate::agent::driver::{Attached, Emptiness, Error, StartMode, Started, Tree};
+use crate::agent::steps::following::Following;
 use crate::domain::observation::Fencing;
 use crate::domain::types::{BootTime, GuardId, Timeline};
 use crate::raft::AsyncRuntime as _;
@@ -108,7 +108,7 @@ impl SimDatabase {
                     *memory = Memory { guard: None, ..Memory::default() };
                     memory.following = run
                         .as_ref()
-                        .and_then(|run| Following::of_run(&run.role, self.machine.now()));
+                        .and_then(|run| Following::of_run(&run.role, self.machine.awake_for()));
                 }
                 self.adopt(id.clone());
                 let fencing = Fencing::PidNamespace;
@@ -129,7 +129,7 @@ impl SimDatabase {
         let (role, following) = match mode {
             StartMode::Sealed { promise } => (Role::Sealed(*promise), None),
             StartMode::Following(duty) => {
-                let following = Following::new(duty.streams_from().1, self.machine.now());
+                let following = Following::new(duty.streams_from().1, self.machine.awake_for());
                 (Role::Standby(duty, false), Some(following))
             }
         };

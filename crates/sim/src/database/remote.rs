@@ -12,9 +12,14 @@ use quorate_world::pg::tools::{Backup, Source};
 use quorate_world::pg::{DataDir, Refused};
 use serde::{Deserialize, Serialize};
 
+use super::SimDatabase;
 use super::machine::{Inner, Machine, QUESTIONS, refused, timed_out};
 use crate::agent::driver::Error;
+use crate::agent::steps::Awake;
+use crate::agent::steps::following::Following;
+use crate::agent::steps::source::Asker;
 use crate::domain::types::{BootTime, Lsn, SystemId, Timeline};
+use crate::postgres::shown::{Place, Standing, Writes};
 
 /// What can be asked.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,27 +58,6 @@ pub(super) enum Reply {
     NotNow(String),
     /// It refuses.
     Refused(String),
-}
-
-/// Where a server is.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Place {
-    pub system_id: SystemId,
-    /// The timeline that it writes, and how far it is flushed; `None` for a standby.
-    pub writes: Option<(Timeline, Lsn)>,
-    /// Timeline of its last checkpoint.
-    pub checkpoint_timeline: Timeline,
-}
-
-/// What a server follows.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Standing {
-    pub system_id: SystemId,
-    pub in_recovery: bool,
-    pub role: String,
-    pub epoch: u64,
-    pub receives: bool,
-    pub end: Lsn,
 }
 
 /// A member's slot on another.
@@ -134,16 +118,17 @@ fn reply(
     Ok(match question {
         Question::Place => Reply::Place(Place {
             system_id,
-            writes: (!status.in_recovery).then_some((status.timeline, status.flushed)),
+            writes: (!status.in_recovery)
+                .then_some(Writes { timeline: status.timeline, flush: status.flushed }),
             checkpoint_timeline: dir.control.timeline,
         }),
         Question::Standing => Reply::Standing(Standing {
             system_id,
             in_recovery: status.in_recovery,
-            role: status.role,
-            epoch: status.epoch,
+            role: Some(status.role),
+            epoch: Some(status.epoch),
             receives: status.has_receiver,
-            end: status.flushed,
+            end: status.in_recovery.then_some(status.flushed),
         }),
         Question::Slot { name } => Reply::Slot(dir.slots.get(&name).map(|slot| Slot {
             active: slot.active.is_some(),
@@ -298,5 +283,46 @@ impl<'a> Remote<'a> {
         let value = self.machine.registry().take(number);
         // A reply that came twice: the first had it.
         value.ok_or_else(|| Error::Failed("the connection is lost".to_owned()))
+    }
+}
+
+impl Asker for SimDatabase {
+    /// Its address.
+    type Remote = String;
+
+    fn now(&self) -> Awake {
+        self.machine.awake_for()
+    }
+
+    fn remote(&self, address: &str) -> Result<String, Error> {
+        Ok(address.to_owned())
+    }
+
+    async fn place(&self, remote: &String, deadline: Duration) -> Result<Place, Error> {
+        Remote::new(&self.machine, remote).place(deadline).await
+    }
+
+    async fn standing(&self, remote: &String, deadline: Duration) -> Result<Standing, Error> {
+        Remote::new(&self.machine, remote).standing(deadline).await
+    }
+
+    async fn has_wal(&self, remote: &String, lsn: Lsn, deadline: Duration) -> Result<bool, Error> {
+        Remote::new(&self.machine, remote).has_wal(lsn, deadline).await
+    }
+
+    async fn system_id(&self) -> Result<Option<SystemId>, Error> {
+        Ok(self.machine.lock().files.record().and_then(|record| record.system_id))
+    }
+
+    async fn segment_bytes(&self) -> Result<u64, Error> {
+        Ok(quorate_world::pg::wal::SEGMENT)
+    }
+
+    async fn newest_timeline_at(&self, lsn: Lsn) -> Result<Option<Timeline>, Error> {
+        Ok(self.machine.lock().host.server.dir().and_then(|dir| dir.wal.newest_timeline_at(lsn)))
+    }
+
+    fn following<T>(&self, look: impl FnOnce(&mut Following) -> T) -> Option<T> {
+        self.memory().following.as_mut().map(look)
     }
 }

@@ -1,6 +1,4 @@
 //! Data directories, and following a primary: initdb, follow, rewind, copy.
-//!
-//! Owns what is asked of the primary before and after, as production does.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,25 +10,19 @@ use quorate_world::schedule::Event;
 
 use super::SimDatabase;
 use super::machine::Machine;
-use super::observe::Following;
-use super::remote::{Place, Remote};
+use super::remote::Remote;
 use super::seal::lineage_of;
 use super::settings::Role;
 use crate::Rt;
 use crate::agent::driver::{Error, Examined, Progress, Rewound};
-use crate::domain::desired::{FollowDuty, Upstream};
+use crate::agent::steps::following::Following;
+use crate::agent::steps::source::{self, QUESTION};
+use crate::domain::desired::FollowDuty;
 use crate::domain::observation::Data;
 use crate::domain::record::DataMark;
 use crate::domain::space::Aside;
-use crate::domain::state::ClusterSpec;
 use crate::domain::types::{Epoch, Lsn, SystemId, Timeline};
-use crate::raft::AsyncRuntime as _;
 
-/// How long a question to the primary may take.
-const QUESTION: Duration = Duration::from_secs(3);
-/// How long a primary is waited for before a rewind or a copy.
-const SOURCE: Duration = Duration::from_secs(10);
-const SOURCE_POLL: Duration = Duration::from_millis(100);
 /// How long a part of a copy may be lost on the way: `tcp_user_timeout`.
 const PART: Duration = Duration::from_secs(20);
 /// In how many parts a directory is fetched, at least and at most.
@@ -102,7 +94,7 @@ impl SimDatabase {
         self.note_followed(duty);
         let settled = self.settings(&Role::Standby(duty, false));
         let mut memory = self.memory();
-        memory.following = Some(Following::new(duty.streams_from().1, self.machine.now()));
+        memory.following = Some(Following::new(duty.streams_from().1, self.machine.awake_for()));
         memory.settled = Some(settled);
         Ok(())
     }
@@ -145,109 +137,16 @@ impl SimDatabase {
         })
     }
 
-    // ---- questions ----
-
-    fn remote(&self, address: &str) -> Remote<'_> {
-        Remote::new(&self.machine, address)
-    }
-
-    pub(super) async fn check_standby(
-        &self,
-        duty: &FollowDuty,
-        standby: &Upstream,
-        spec: &ClusterSpec,
-    ) -> Result<(), Error> {
-        let end = self.check_promise(duty, standby).await?;
-        // That the primary does not answer says nothing of the standby.
-        let primary = self.primary_position(duty).await.map(|(_, lsn)| lsn).unwrap_or_default();
-        let behind = primary.0.saturating_sub(end.0);
-        if behind > spec.sync_lag_bytes_max {
-            let member = &standby.member;
-            return Err(Error::NotReady(format!("{member} itself is {behind} bytes behind")));
-        }
-        Ok(())
-    }
-
-    /// Whether a standby has promised the duty's epoch and follows it. Returns where its WAL ends.
-    async fn check_promise(&self, duty: &FollowDuty, standby: &Upstream) -> Result<Lsn, Error> {
-        let standing = self.remote(&standby.address).standing(QUESTION).await?;
-        self.check_foreign(standing.system_id)?;
-        let why = if !standing.in_recovery {
-            "it is no standby".to_owned()
-        } else if standing.role != "standby" || standing.epoch != duty.epoch.0 {
-            format!("it is {} of epoch {}", standing.role, standing.epoch)
-        } else if !standing.receives {
-            "it does not stream itself".to_owned()
-        } else {
-            return Ok(standing.end);
-        };
-        Err(Error::NotReady(format!("{} cannot serve: {why}", standby.member)))
-    }
-
-    pub(super) async fn primary_position(&self, duty: &FollowDuty) -> Result<(Epoch, Lsn), Error> {
-        let place = self.remote(&duty.address).place(QUESTION).await?;
-        match place.writes {
-            Some((timeline, flush)) if timeline == duty.epoch.timeline() => Ok((duty.epoch, flush)),
-            Some((timeline, _)) => {
-                Err(Error::NotReady(format!("it writes timeline {timeline}, not {}", duty.epoch)))
-            }
-            None => Err(Error::NotReady(format!("{} is a standby", duty.primary))),
-        }
-    }
-
-    /// Waits until the primary leads its epoch, and with `checkpoint` until it has done a
-    /// checkpoint in it.
-    pub(super) async fn await_primary(
-        &self,
-        duty: &FollowDuty,
-        checkpoint: bool,
-    ) -> Result<Place, Error> {
-        let remote = self.remote(&duty.address);
-        let wanted = duty.epoch.timeline();
-        let begun = self.machine.now();
-        loop {
-            let why = match remote.place(QUESTION).await {
-                Ok(place) => match place.writes {
-                    Some((timeline, _)) if timeline == wanted => {
-                        if !checkpoint || place.checkpoint_timeline == wanted {
-                            return Ok(place);
-                        }
-                        "it has not done a checkpoint in its epoch".to_owned()
-                    }
-                    Some((timeline, _)) => format!("it writes timeline {timeline}, not {wanted}"),
-                    None => "it is a standby".to_owned(),
-                },
-                Err(e) => e.to_string(),
-            };
-            if self.machine.now().since(begun) >= SOURCE {
-                let primary = &duty.primary;
-                return Err(Error::NotReady(format!("{primary} cannot be copied from yet: {why}")));
-            }
-            Rt::sleep(SOURCE_POLL).await;
-        }
-    }
-
-    /// Data of another cluster is never taken, and never replaced.
-    fn check_foreign(&self, found: SystemId) -> Result<(), Error> {
-        let inner = self.machine.lock();
-        match inner.files.record().and_then(|r| r.system_id) {
-            Some(expected) if expected != found => Err(Error::Failed(format!(
-                "the primary has system identifier {found}, but this member belongs to {expected}"
-            ))),
-            _ => Ok(()),
-        }
-    }
-
     // ---- rewind ----
 
     pub(super) async fn rewind(&self, duty: &FollowDuty) -> Result<Rewound, Error> {
         self.refuse_running()?;
-        let place = match self.await_primary(duty, true).await {
+        let place = match source::await_primary::<Rt>(self, duty, true).await {
             Ok(place) => place,
             Err(Error::NotReady(why)) => return Ok(Rewound::Untouched { why }),
             Err(e) => return Err(e),
         };
-        self.check_foreign(place.system_id)?;
+        source::check_foreign(self, place.system_id).await?;
         if let Some(why) = self.unfit(duty, place.system_id) {
             return Ok(Rewound::Impossible { why });
         }
@@ -302,7 +201,7 @@ impl SimDatabase {
     }
 
     async fn fetch_rewind(&self, duty: &FollowDuty, mut dir: DataDir) -> Fetched {
-        let remote = self.remote(&duty.address);
+        let remote = Remote::new(&self.machine, &duty.address);
         let failed = |e: Error, touched| Fetched::Failed { why: e.to_string(), touched };
         let source = match remote.rewind_source(QUESTION).await {
             Ok(source) => source,
@@ -399,11 +298,11 @@ impl SimDatabase {
         progress: Progress,
     ) -> Result<SystemId, Error> {
         self.refuse_running()?;
-        let place = self.await_primary(duty, false).await?;
-        self.check_foreign(place.system_id)?;
+        let place = source::await_primary::<Rt>(self, duty, false).await?;
+        source::check_foreign(self, place.system_id).await?;
         let standby = duty.sources.first();
         let address = standby.map_or(&duty.address, |s| &s.address);
-        let remote = self.remote(address);
+        let remote = Remote::new(&self.machine, address);
         let name = self.member.slot_name();
         match remote.slot(&name, QUESTION).await? {
             None => remote.make_slot(&name, QUESTION).await?,
@@ -427,7 +326,7 @@ impl SimDatabase {
         self.machine.step(Event::CopyDone, format!("it is copied from {address}"));
         if let Some(standby) = standby {
             // One that follows another primary by now may have given WAL of that.
-            self.check_promise(duty, standby).await?;
+            source::check_promise(self, duty, standby).await?;
         }
         if timeline > duty.epoch.timeline() {
             return Err(Error::Failed(format!("the copy is of timeline {timeline}")));

@@ -13,8 +13,6 @@ use crate::domain::alarm::NoticeCode;
 use crate::domain::space::{Disks, Space};
 use crate::domain::types::{Lsn, MemberName};
 
-/// How long a standby looks for its primary without a pause.
-const EAGER_MAX: Duration = Duration::from_secs(10);
 /// Room on a simulated disk.
 const TOTAL_BYTES: u64 = 100 << 30;
 const FREE_BYTES: u64 = 60 << 30;
@@ -73,9 +71,9 @@ impl SimDatabase {
         let now = self.machine.awake_for();
         slots::keep(&mut Kept(self), &shown, replay, duty, now, &mut upkeep.problems).await;
         let settled = {
-            let now = self.machine.now();
+            let now = self.machine.awake_for();
             let memory = self.memory();
-            let long = memory.following.as_ref().is_none_or(|f| now.since(f.begun) >= EAGER_MAX);
+            let long = memory.following.as_ref().is_none_or(|f| !f.is_eager(now));
             // One that looks for a primary that is gone would fill its log.
             if status.streaming.is_some() || long { memory.settled.clone() } else { None }
         };
