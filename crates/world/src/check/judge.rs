@@ -157,11 +157,6 @@ impl Judge {
     pub fn promises(&self) -> &Promises {
         &self.promises
     }
-
-    /// What controllers agree on.
-    pub fn agreement(&self) -> &Agreement {
-        &self.agreement
-    }
 }
 
 #[cfg(test)]

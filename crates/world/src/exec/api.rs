@@ -118,12 +118,6 @@ pub fn sleep(duration: Duration) -> Sleep {
     Sleep::until(MachineId::WORLD, now().saturating_add(nanos(duration)))
 }
 
-/// Sleeps until the CLOCK_BOOTTIME of a machine reaches a value, in nanoseconds, as a timer of its
-/// kernel does.
-pub fn sleep_until_boot(machine: MachineId, boot: u64) -> Sleep {
-    Sleep::until(machine, boot)
-}
-
 /// Does something at a true time, as the world's code; where that time is over, at once, but not
 /// before this returns. What is due at one time is done in the order of asking.
 #[track_caller]
@@ -159,14 +153,6 @@ pub fn trace(text: &str) {
     let core = Core::current();
     let scope = core.scope.get();
     core.trace.borrow_mut().line(core.now.get(), scope.0, || core.describe(scope), text);
-}
-
-/// Whether somebody reads the lines of the trace: without that nobody needs long ones.
-#[track_caller]
-pub fn is_traced() -> bool {
-    let core = Core::current();
-    let trace = core.trace.borrow();
-    trace.keep || trace.print
 }
 
 // ---- clocks ----

@@ -15,7 +15,7 @@ use super::panics::{self, Caught, Panicked};
 use super::rng::Stream;
 use super::task::{self, BoxedTask, TaskId, Tasks};
 use super::timers::{Action, Face, Key, Timers};
-use super::trace::{Hash, Trace};
+use super::trace::Trace;
 use super::{MachineId, ScopeId};
 
 thread_local! {
@@ -39,8 +39,6 @@ pub(crate) struct Core {
     pub(super) machines: RefCell<Vec<Machine>>,
     pub(super) scopes: RefCell<Vec<Scope>>,
     pub(super) trace: RefCell<Trace>,
-    /// Who was polled when.
-    pub(super) schedule: Cell<Hash>,
     pub(super) polls: Cell<u64>,
     pub(super) panics: RefCell<Vec<Panicked>>,
     /// What the panic said for which a future is dropped now.
@@ -97,8 +95,6 @@ pub(super) struct Run<'a> {
     pub(super) outside: Option<(TaskId, &'a mut PollIt<'a>)>,
     /// After each poll; false ends the run.
     pub(super) on_step: Option<&'a mut dyn FnMut() -> bool>,
-    /// Before time goes on; false ends the run.
-    pub(super) on_instant: Option<&'a mut dyn FnMut() -> bool>,
 }
 
 /// Why a run ended.
@@ -129,7 +125,6 @@ impl Core {
             machines: RefCell::default(),
             scopes: RefCell::default(),
             trace: RefCell::new(Trace::new()),
-            schedule: Cell::new(Hash::new()),
             polls: Cell::new(0),
             panics: RefCell::default(),
             panicked: RefCell::default(),
@@ -305,9 +300,6 @@ impl Core {
                 break (id, scope);
             }
         };
-        let mut schedule = self.schedule.get();
-        schedule.number(self.now.get() ^ (u64::from(id.index) << 40));
-        self.schedule.set(schedule);
         self.polls.set(self.polls.get() + 1);
 
         let future = self.tasks.borrow_mut().begin(id);
@@ -397,14 +389,9 @@ impl Core {
                 }
                 continue;
             }
-            if let Some(hook) = &mut run.on_instant
-                && !super::tripwire::disarmed(hook)
-            {
-                return End::Stopped;
-            }
             let next = self.timers.borrow().earliest();
             if self.tasks.borrow().runnable() > 0 || next <= self.now.get() {
-                // The hook made something runnable or due.
+                // Time goes on only once nothing is left to do at this instant.
                 continue;
             }
             if next > run.until {

@@ -74,13 +74,6 @@ impl World {
         self.core.run(run) != End::Stopped
     }
 
-    /// The same, but `on_instant` is called only before time goes on, once all that can happen at
-    /// an instant has happened. What it changes happens at that instant too; it is called again.
-    pub fn run_instants(&self, until: Nanos, on_instant: &mut dyn FnMut() -> bool) -> bool {
-        let run = Run { until, on_instant: Some(on_instant), ..Run::default() };
-        self.core.run(run) != End::Stopped
-    }
-
     /// Runs until a future of the caller's is done, in the scope of the world. It may borrow, and
     /// need not be `Send`. Panics where nothing can happen any more: it waits for what never comes.
     pub fn block_on<F: Future>(&self, future: F) -> F::Output {
@@ -124,15 +117,6 @@ impl World {
     /// The hash of everything traced so far.
     pub fn trace_hash(&self) -> u64 {
         self.core.trace.borrow().hash.value()
-    }
-
-    /// The hash of the run so far: the trace, and which task was polled when. Runs that begin to
-    /// differ differ here first.
-    pub fn run_hash(&self) -> u64 {
-        let mut hash = self.core.schedule.get();
-        hash.number(self.trace_hash());
-        hash.number(self.core.now.get());
-        hash.value()
     }
 
     /// The lines that were kept since this was asked last.

@@ -51,30 +51,13 @@ struct Served {
 }
 
 /// All calls, and who serves.
+#[derive(Default)]
 pub(super) struct Calls {
     served: BTreeMap<(MachineId, Port), Served>,
     last: u64,
     pending: BTreeMap<u64, Pending>,
     /// The handlers that run, by call and a number of their own: a call may arrive twice.
     running: BTreeMap<(u64, u64), JoinHandle<()>>,
-    cancelling: bool,
-}
-
-impl Default for Calls {
-    fn default() -> Self {
-        Self {
-            served: BTreeMap::new(),
-            last: 0,
-            pending: BTreeMap::new(),
-            running: BTreeMap::new(),
-            cancelling: true,
-        }
-    }
-}
-
-/// Whether handlers hear that their caller has given up (they do unless this says otherwise).
-pub fn set_cancelling(is: bool) {
-    net().borrow_mut().calls.cancelling = is;
 }
 
 /// Answers requests at a port of its machine with tasks of this scope, until another serves there or
@@ -163,8 +146,7 @@ impl Drop for Waiting {
         let delay = {
             let mut state = state.borrow_mut();
             let answered = state.calls.pending.remove(&id).is_some_and(|c| c.outcome.is_some());
-            let tell = !answered && state.calls.cancelling;
-            if tell { state.packet(way) } else { None }
+            if answered { None } else { state.packet(way) }
         };
         if let Some(delay) = delay {
             exec::at(exec::now() + delay, move || give_up(way, id));

@@ -9,11 +9,6 @@ pub fn set_usual(quality: Quality) {
     net().borrow_mut().links.usual = quality;
 }
 
-/// The quality of one direction; `None` makes it the usual one.
-pub fn set_quality(from: MachineId, to: MachineId, quality: Option<Quality>) {
-    net().borrow_mut().links.whole.entry((from, to)).or_default().quality = quality;
-}
-
 /// Cuts one direction, or mends one cut of it: cuts are counted, so that two faults that overlap
 /// do not mend each other. What is on its way is lost, too.
 pub fn cut(from: MachineId, to: MachineId, is: bool) {
@@ -31,7 +26,7 @@ pub fn set_lane(port: Port, lane: Lane) {
     net().borrow_mut().links.lanes.insert(port, lane);
 }
 
-/// The quality of one direction for one kind of traffic; `None` makes it that of the link.
+/// The quality of one direction for one kind of traffic; `None` makes it the usual one.
 pub fn set_lane_quality(from: MachineId, to: MachineId, lane: Lane, quality: Option<Quality>) {
     net().borrow_mut().links.part.entry((from, to, lane)).or_default().quality = quality;
 }
@@ -39,15 +34,6 @@ pub fn set_lane_quality(from: MachineId, to: MachineId, lane: Lane, quality: Opt
 /// Cuts one direction for one kind of traffic, or mends one cut of it. Cuts are counted.
 pub fn cut_lane(from: MachineId, to: MachineId, lane: Lane, is: bool) {
     net().borrow_mut().links.part.entry((from, to, lane)).or_default().cut(is);
-}
-
-/// Mends all links.
-pub fn mend_all() {
-    let state = net();
-    let mut state = state.borrow_mut();
-    state.links.whole.clear();
-    state.links.part.clear();
-    state.links.usual = Quality::default();
 }
 
 /// A machine that is off answers nothing, not even that nobody listens, and sends nothing any more:

@@ -111,9 +111,7 @@ impl Links {
         if way.from == way.to {
             return Quality::LOCAL;
         }
-        let whole = || self.whole.get(&(way.from, way.to)).and_then(|link| link.quality);
-        let part = self.part_of(way).and_then(|link| link.quality);
-        part.or_else(whole).unwrap_or(self.usual)
+        self.part_of(way).and_then(|link| link.quality).unwrap_or(self.usual)
     }
 
     /// The stream of a link, told from others by the names of its machines.

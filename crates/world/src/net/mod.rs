@@ -10,7 +10,6 @@
 mod call;
 mod faults;
 mod link;
-mod partition;
 mod stream;
 
 use std::cell::RefCell;
@@ -20,13 +19,9 @@ use std::time::Duration;
 
 use crate::exec::{self, MachineId, Nanos};
 
-pub use call::{Failure, Handler, call, close, serve, set_cancelling};
-pub use faults::{
-    counts, cut, cut_lane, is_cut, mend_all, set_lane, set_lane_quality, set_off, set_quality,
-    set_usual,
-};
+pub use call::{Failure, Handler, call, close, serve};
+pub use faults::{counts, cut, cut_lane, is_cut, set_lane, set_lane_quality, set_off, set_usual};
 pub use link::{Lane, Link, Quality};
-pub use partition::{bridge, isolate, ring, split};
 pub use stream::{Connection, GIVE_UP, Incoming, Refused, StreamEnd, connect, listen};
 
 /// A port of a machine.

@@ -215,11 +215,6 @@ impl Harness {
         self.cut.insert((two.to_owned(), one.to_owned()));
     }
 
-    /// Cuts one direction.
-    pub fn cut_one_way(&mut self, from: &str, to: &str) {
-        self.cut.insert((from.to_owned(), to.to_owned()));
-    }
-
     /// Joins it again.
     pub fn join(&mut self, one: &str, two: &str) {
         self.cut.remove(&(one.to_owned(), two.to_owned()));

@@ -126,8 +126,11 @@ fn nobody_there_is_told_at_once_and_silence_takes_the_deadline() {
     net::set_off(t.b, false);
     // Stopped: the kernel takes it, nobody answers, and it is carried out in the end.
     exec::pause(t.server);
-    net::set_cancelling(false);
+    // A cut hides from it that the caller gives up.
+    let (a, b) = (t.a, t.b);
+    exec::at(exec::now() + SECOND / 20, move || net::cut(a, b, true));
     assert_eq!(t.call(ms(100)), (Err(Failure::TimedOut), 100_000));
+    net::cut(a, b, false);
     assert_eq!(seen(&finished), 1);
     exec::resume(t.server);
     t.run_for(ms(10));
@@ -172,22 +175,19 @@ fn what_a_handler_holds_goes_with_its_process() {
 }
 
 #[test]
-fn a_caller_that_gives_up_takes_its_handlers_along_unless_told_otherwise() {
-    for cancelling in [true, false] {
-        let t = two(5);
-        net::set_cancelling(cancelling);
-        let (begun, finished) = (count(), count());
-        net::serve(t.server, PORT, echo(ms(300), &begun, &finished));
-        assert_eq!(t.call(ms(100)).0, Err(Failure::TimedOut));
-        t.run_for(ms(1000));
-        assert_eq!((seen(&begun), seen(&finished)), (1, u32::from(!cancelling)));
-        // A cut hides it from them.
-        let (a, b) = (t.a, t.b);
-        exec::at(exec::now() + SECOND / 20, move || net::cut(a, b, true));
-        assert_eq!(t.call(ms(100)).0, Err(Failure::TimedOut));
-        t.run_for(ms(1000));
-        assert_eq!((seen(&begun), seen(&finished)), (2, 1 + u32::from(!cancelling)));
-    }
+fn a_caller_that_gives_up_takes_its_handlers_along() {
+    let t = two(5);
+    let (begun, finished) = (count(), count());
+    net::serve(t.server, PORT, echo(ms(300), &begun, &finished));
+    assert_eq!(t.call(ms(100)).0, Err(Failure::TimedOut));
+    t.run_for(ms(1000));
+    assert_eq!((seen(&begun), seen(&finished)), (1, 0));
+    // A cut hides it from them.
+    let (a, b) = (t.a, t.b);
+    exec::at(exec::now() + SECOND / 20, move || net::cut(a, b, true));
+    assert_eq!(t.call(ms(100)).0, Err(Failure::TimedOut));
+    t.run_for(ms(1000));
+    assert_eq!((seen(&begun), seen(&finished)), (2, 1));
 }
 
 #[test]
@@ -200,7 +200,7 @@ fn loss_duplication_and_delay_happen_as_often_as_they_should() {
         late_us: 1_000_000,
         ..Quality::default()
     };
-    net::set_quality(t.a, t.b, Some(quality));
+    net::set_lane_quality(t.a, t.b, 0, Some(quality));
     let (delays, order) = (Rc::new(RefCell::new(Vec::new())), Rc::new(RefCell::new(Vec::new())));
     for n in 0..10_000_u32 {
         let (delays, order, sent) = (delays.clone(), order.clone(), exec::now());
@@ -253,9 +253,6 @@ fn lanes_are_cut_alone_and_cuts_are_counted() {
         t.world.spawn(t.client, async move { net::call(b, PORT + 1, vec![], ms(50)).await });
     assert_eq!(t.world.block_on(other).unwrap(), Ok(vec![]));
     net::cut_lane(t.a, t.b, 3, false);
-    assert!(t.call(ms(50)).0.is_ok());
-    net::cut(t.a, t.b, true);
-    net::mend_all();
     assert!(t.call(ms(50)).0.is_ok());
 }
 

@@ -225,15 +225,10 @@ fn timers_may_stop_in_suspend() {
         SimRuntime::sleep(seconds(2)).await;
         (exec::now(), begun.elapsed())
     });
-    let kernel = world.spawn(scope, async move {
-        exec::sleep_until_boot(machine, 2 * SECOND).await;
-        exec::now()
-    });
     run(&world, SECOND);
     exec::suspend(machine, true);
     run(&world, 50 * SECOND);
     exec::suspend(machine, false);
-    assert_eq!(world.block_on(kernel), Ok(50 * SECOND));
     assert_eq!(world.block_on(task), Ok((51 * SECOND, seconds(51))));
 }
 
@@ -340,7 +335,7 @@ fn worlds_on_one_thread_do_not_meet_either() {
 }
 
 #[test]
-fn hooks_see_each_step_or_each_instant_and_may_end_the_run() {
+fn a_hook_sees_each_step_and_may_end_the_run() {
     let world = World::new(1);
     let scope = world.scope(world.machine("a", 0), "daemon");
     for n in 0..4 {
@@ -350,12 +345,7 @@ fn hooks_see_each_step_or_each_instant_and_may_end_the_run() {
             }
         });
     }
-    let mut instants = Vec::new();
-    assert!(world.run_instants(4 * SECOND, &mut || {
-        instants.push(exec::now() / SECOND);
-        true
-    }));
-    assert_eq!(instants, [0, 1, 2, 3, 4]);
+    run(&world, 4 * SECOND);
     let before = world.polls();
     let mut steps = 0;
     assert!(!world.run_until(60 * SECOND, &mut || {
@@ -363,16 +353,6 @@ fn hooks_see_each_step_or_each_instant_and_may_end_the_run() {
         steps < 1
     }));
     assert_eq!((steps, world.polls() - before), (1, 1));
-    // What a hook changes at an instant happens at that instant.
-    let done = Rc::new(Cell::new(0));
-    let mut once = Some(done.clone());
-    assert!(world.run_instants(7 * SECOND, &mut || {
-        if let Some(done) = once.take() {
-            let _task = exec::spawn_on(scope, async move { done.set(exec::now()) });
-        }
-        true
-    }));
-    assert_eq!(done.get(), 6 * SECOND);
 }
 
 #[test]
@@ -398,7 +378,7 @@ fn a_world_that_ends_drops_everything() {
 }
 
 #[test]
-fn the_trace_is_kept_or_hashed_and_the_run_too() {
+fn the_trace_is_kept_or_hashed() {
     let traced = |text: &str, keep: bool, extra: bool| {
         let world = World::new(1);
         world.keep_trace(keep);
@@ -412,15 +392,14 @@ fn the_trace_is_kept_or_hashed_and_the_run_too() {
             let _silent = world.spawn(scope, exec::sleep(seconds(1)));
         }
         run(&world, 2 * SECOND);
-        (world.trace_hash(), world.run_hash(), world.take_trace())
+        (world.trace_hash(), world.take_trace())
     };
     let one = traced("hello", true, false);
-    assert_eq!(one.2, ["    1.500000 a/daemon     hello"]);
-    let (trace, run, lines) = traced("hello", false, false);
-    assert_eq!((trace, run), (one.0, one.1));
+    assert_eq!(one.1, ["    1.500000 a/daemon     hello"]);
+    let (trace, lines) = traced("hello", false, false);
+    assert_eq!(trace, one.0);
     assert!(lines.is_empty());
     assert_ne!(traced("hallo", false, false).0, one.0);
     let silent = traced("hello", false, true);
     assert_eq!(silent.0, one.0);
-    assert_ne!(silent.1, one.1);
 }
