@@ -59,15 +59,12 @@ pub enum Error {
     /// The answer does not have the expected shape.
     #[error("PostgreSQL's answer has no usable column {0:?}")]
     Answer(String),
-    /// A commit was reported, but with a warning: it may not have been confirmed by the standbys.
-    #[error("PostgreSQL committed with a warning: {0}")]
-    Warning(String),
 }
 
 impl Error {
     /// Whether the statement may have been carried out all the same.
     pub fn is_unknown(&self) -> bool {
-        matches!(self, Self::Deadline(_) | Self::Lost(_) | Self::Answer(_) | Self::Warning(_))
+        matches!(self, Self::Deadline(_) | Self::Lost(_) | Self::Answer(_))
     }
 }
 

@@ -113,11 +113,6 @@ impl Session {
         one(self.query(sql).await?)
     }
 
-    /// Notices that came with the last statement.
-    fn notices(&self) -> Vec<String> {
-        self.connection.as_ref().map(Connection::take_notices).unwrap_or_default()
-    }
-
     /// Makes every process read its settings again. It returns before they have.
     pub async fn reload(&mut self) -> Result<(), Error> {
         self.reload_at().await.map(drop)
@@ -292,24 +287,6 @@ impl Session {
              ELSE pg_current_wal_flush_lsn() END))"
         );
         self.query(&sql).await.map(drop)
-    }
-
-    /// Writes one WAL record and waits until the synchronous standbys confirm it. Returns its
-    /// position. A warning on the commit means that the wait was given up: that is an error.
-    pub async fn emit_confirmed(&mut self, deadline: Duration) -> Result<Lsn, Error> {
-        // `SET LOCAL` wins over whatever was set for the role or the database.
-        let sql = "BEGIN; SET LOCAL synchronous_commit = on; \
-                   SELECT pg_logical_emit_message(true, 'quorate', 'barrier') AS lsn; COMMIT";
-        let answer = self.query_within(sql, deadline).await;
-        if answer.is_err() {
-            // A statement that failed leaves its transaction open.
-            self.close();
-        }
-        let mut rows = answer?;
-        if let Some(warning) = self.notices().pop() {
-            return Err(Error::Warning(warning));
-        }
-        rows.pop().ok_or_else(|| Error::Answer("lsn".to_owned()))?.lsn("lsn")
     }
 
     /// Writes one WAL record, flushes it here, waits for nobody. Returns the position behind it.

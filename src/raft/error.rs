@@ -115,11 +115,6 @@ pub enum ProposeError {
 }
 
 impl ProposeError {
-    /// The same command may be proposed again, here or at the leader, without looking first.
-    pub fn retryable(&self) -> bool {
-        matches!(self, Self::NotLeader { .. })
-    }
-
     /// The command may still take effect.
     pub fn is_unknown(&self) -> bool {
         matches!(self, Self::Unknown | Self::Fatal(_))
@@ -147,13 +142,6 @@ pub enum BarrierError {
     /// The Raft core has ended.
     #[error(transparent)]
     Fatal(FatalReason),
-}
-
-impl BarrierError {
-    /// It may be tried again: at the leader where one is named, else here or elsewhere.
-    pub fn retryable(&self) -> bool {
-        !matches!(self, Self::Fatal(_))
-    }
 }
 
 /// Why the leadership was not handed over.

@@ -52,11 +52,6 @@ impl KvMem {
         Self { inner: Arc::default(), on_submit: Some(Arc::new(on_submit)) }
     }
 
-    /// The same data behind another hook; see [`queued`](Self::queued).
-    pub fn with_hook(self, on_submit: impl Fn() + Send + Sync + 'static) -> Self {
-        Self { on_submit: Some(Arc::new(on_submit)), ..self }
-    }
-
     fn lock(&self) -> MutexGuard<'_, Inner> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }

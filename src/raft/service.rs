@@ -112,11 +112,6 @@ impl<RT: AsyncRuntime> Service<RT> {
         let _ = self.0.core.set(core);
     }
 
-    /// The control plane that this node belongs to.
-    pub fn control_plane(&self) -> &str {
-        &self.0.identity.control_plane
-    }
-
     /// Answers one request. The answer is always a message; a refusal is inside it.
     pub async fn handle(&self, method: Method, request: &[u8]) -> Vec<u8> {
         let (caller, reply) = match wire::decode(request) {

@@ -199,7 +199,7 @@ impl Group {
                 Ok(Reply::Applied { .. } | Reply::Nothing) => return count(node),
                 Ok(reply) => panic!("{reply:?}"),
                 // The same command again changes nothing where it was applied after all.
-                Err(e) if e.retryable() || e.is_unknown() => {
+                Err(e) if matches!(e, ProposeError::NotLeader { .. }) || e.is_unknown() => {
                     Rt::sleep(Duration::from_millis(20)).await
                 }
                 Err(e) => panic!("{e}"),

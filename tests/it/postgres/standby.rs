@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate::agent::steps::barrier::{self, Confirmer, confirm_flush, refresh_walsenders};
-use quorate::domain::types::Epoch;
+use quorate::domain::types::{Epoch, Lsn};
 use quorate::postgres::conf::Role;
 use quorate::postgres::connect::{Connection, Error, Target};
 use quorate::postgres::os_user::Command;
@@ -12,6 +12,14 @@ use quorate::postgres::{files, replay};
 use quorate::runtime::BootRuntime;
 
 use super::server::{LONG, Member, Site, eventually};
+
+/// Commits one WAL record, and waits for the synchronous standbys as a client does.
+async fn commit(session: &mut Session, deadline: Duration) -> Result<Lsn, Error> {
+    let sql = "BEGIN; SET LOCAL synchronous_commit = on; \
+               SELECT pg_logical_emit_message(true, 'quorate', 'barrier') AS lsn; COMMIT";
+    let rows = session.query_within(sql, deadline).await.inspect_err(|_| session.close())?;
+    rows.last().unwrap().lsn("lsn")
+}
 
 /// A session that is not one of ours: it has another application name.
 async fn stranger(target: &Target) -> Connection {
@@ -66,7 +74,7 @@ async fn a_seal_gets_past_sessions_and_pauses() {
     assert!(!b.session.standby_status().await.unwrap().replay_paused);
 
     // A standby cannot write a barrier, and the session is of use after that.
-    let refused = b.session.emit_confirmed(LONG).await;
+    let refused = b.session.emit_local().await;
     assert!(matches!(refused, Err(Error::Server { .. })), "{refused:?}");
     assert!(b.session.is_in_recovery().await.unwrap());
 
@@ -167,7 +175,7 @@ async fn the_barrier_counts_slots_and_not_names() {
     let wrong = refresh_walsenders::<BootRuntime, _>(&mut a.server(), "x", &mut old, limit).await;
     assert!(matches!(wrong, Err(barrier::Error::NotInForce { .. })), "{wrong:?}");
 
-    let lsn = a.session.emit_confirmed(LONG).await.unwrap();
+    let lsn = commit(&mut a.session, LONG).await.unwrap();
     let confirmed =
         confirm_flush::<BootRuntime, _>(&mut a.server(), lsn, 2, &confirmers, LONG).await.unwrap();
     assert_eq!(confirmed.len(), 2);
@@ -183,26 +191,8 @@ async fn the_barrier_counts_slots_and_not_names() {
     let three = confirm_flush::<BootRuntime, _>(&mut a.server(), lsn, 3, &confirmers, LONG).await;
     assert!(matches!(three, Err(barrier::Error::Impossible { .. })));
 
-    // A wait that is given up by somebody is no confirmation.
-    let target = a.session.target().clone();
-    let cancel = tokio::spawn(async move {
-        let mut session = Session::new(target, LONG);
-        let sql = "SELECT count(pg_cancel_backend(pid)) AS n FROM pg_stat_get_activity(NULL) \
-                   WHERE wait_event = 'SyncRep'";
-        loop {
-            if session.row(sql).await.unwrap().parse::<u64>("n").unwrap() > 0 {
-                return;
-            }
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    });
-    let cancelled = a.session.emit_confirmed(LONG).await;
-    assert!(
-        matches!(&cancelled, Err(Error::Warning(w)) if w.contains("synchronous")),
-        "{cancelled:?}"
-    );
-    tokio::time::timeout(LONG, cancel).await.unwrap().unwrap();
-    let late = a.session.emit_confirmed(short).await;
+    // PostgreSQL's own wait does not end either.
+    let late = commit(&mut a.session, short).await;
     assert!(matches!(late, Err(Error::Deadline(_))), "{late:?}");
 
     // A stranger that calls itself like the one that is missing releases PostgreSQL's own wait,
@@ -228,7 +218,7 @@ async fn the_barrier_counts_slots_and_not_names() {
         }
     })
     .await;
-    let lsn = a.session.emit_confirmed(LONG).await.unwrap();
+    let lsn = commit(&mut a.session, LONG).await.unwrap();
     let two = confirm_flush::<BootRuntime, _>(&mut a.server(), lsn, 2, &confirmers, short).await;
     assert!(matches!(two, Err(barrier::Error::Unconfirmed { .. })), "{two:?}");
     receiver.abort();
