@@ -3,6 +3,7 @@
 mod events;
 mod group;
 mod history;
+mod mutants;
 mod nodes;
 mod play;
 mod toy;
