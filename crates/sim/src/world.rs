@@ -14,10 +14,11 @@ use quorate_world::schedule::{self, Controller, Event, Plan, Topology};
 use quorate_world::timeline::{Class, Timeline};
 
 use crate::agent::Member;
+use crate::database::Databases;
 use crate::disk::{Disk, Speed};
 use crate::domain::types::{BootTime, ClusterName};
 use crate::faults::{self, Faults};
-use crate::node::{self, MakeDatabase, Node, Place, Setup, Surroundings};
+use crate::node::{self, Node, Place, Setup};
 use crate::raft::{self, Agreement, Applied, Role};
 use crate::transport::{Book, Wire};
 use crate::{log, watch};
@@ -183,10 +184,11 @@ impl Observer {
 }
 
 /// A world with nodes in it. Dropping it ends everything.
-pub struct Sim<M> {
+pub struct Sim {
     // In the order in which they have to be dropped.
-    nodes: Vec<Node<M>>,
-    faults: Faults<M>,
+    nodes: Vec<Node>,
+    faults: Faults,
+    databases: Databases,
     world: World,
     _network: Network,
     observer: Observer,
@@ -194,9 +196,9 @@ pub struct Sim<M> {
     plan: Plan,
 }
 
-impl<M: MakeDatabase> Sim<M> {
-    /// Builds what the plan describes, with these databases. Nothing has happened yet.
-    pub fn build(plan: &Plan, databases: M) -> Self {
+impl Sim {
+    /// Builds what the plan describes. Nothing has happened yet.
+    pub fn build(plan: &Plan) -> Self {
         log::install();
         let world = World::new(plan.seed);
         let network = Network::new();
@@ -225,6 +227,9 @@ impl<M: MakeDatabase> Sim<M> {
             .filter(is_controller)
             .map(|n| node::address(Topology::node_name(n).as_str()))
             .collect();
+        let place = |(node, (_, machine)): (_, &(_, MachineId))| Place { node, machine: *machine };
+        let places: Vec<Place> = machines.iter().enumerate().map(place).collect();
+        let databases = Databases::new(&plan.topology, &places, &observer);
         let nodes = machines.iter().enumerate().map(|(index, (name, machine))| {
             let planned = &plan.topology.nodes[index];
             exec::set_rate(*machine, planned.clock_ppm);
@@ -252,7 +257,7 @@ impl<M: MakeDatabase> Sim<M> {
                 spec: settings.spec.clone(),
             });
             let setup = Setup {
-                place: Place { node: index, machine: *machine },
+                place: places[index].clone(),
                 name: name.clone(),
                 raft,
                 agreement: agreement.clone(),
@@ -266,19 +271,13 @@ impl<M: MakeDatabase> Sim<M> {
             let disk = Disk::new(exec::stream(&format!("disk/{name}")), speed);
             Node::new(setup, disk, databases.clone(), observer.clone())
         });
-        let nodes: Vec<Node<M>> = nodes.collect();
+        let nodes: Vec<Node> = nodes.collect();
         let clients = world.machine("clients", 1_000_000_000);
         let faults = Faults::new(plan, &nodes, vec![clients], observer.clone(), usual);
         let listener = faults.clone();
         observer.listen(move |event| listener.note(event));
-        databases.built(&Surroundings {
-            plan: plan.clone(),
-            places: nodes.iter().map(|node| node.place().clone()).collect(),
-            clients,
-            observer: observer.clone(),
-        });
         let plan = plan.clone();
-        Self { nodes, faults, world, _network: network, observer, clients, plan }
+        Self { nodes, faults, databases, world, _network: network, observer, clients, plan }
     }
 
     /// Starts all nodes, each within a second, and sets the faults of the plan on their way.
@@ -302,8 +301,13 @@ impl<M: MakeDatabase> Sim<M> {
     }
 
     /// The nodes, by index.
-    pub fn nodes(&self) -> &[Node<M>] {
+    pub fn nodes(&self) -> &[Node] {
         &self.nodes
+    }
+
+    /// The databases of all members.
+    pub fn databases(&self) -> &Databases {
+        &self.databases
     }
 
     /// The machine of clients.
@@ -344,10 +348,7 @@ impl<M: MakeDatabase> Sim<M> {
     }
 
     /// What that leader waits for, as it would explain it to an operator.
-    pub fn findings(&self) -> Vec<String>
-    where
-        M: MakeDatabase,
-    {
+    pub fn findings(&self) -> Vec<String> {
         let part = self.leader().and_then(|node| self.nodes.get(node)?.part());
         let Some(part) = part else { return vec!["no controller leads".to_owned()] };
         let clusters = part.memory.clusters(BootTime::default());
@@ -356,7 +357,7 @@ impl<M: MakeDatabase> Sim<M> {
     }
 }
 
-impl<M> Drop for Sim<M> {
+impl Drop for Sim {
     fn drop(&mut self) {
         // What the nodes hold of daemons goes while the world is there.
         self.nodes.clear();

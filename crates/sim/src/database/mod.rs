@@ -58,7 +58,8 @@ use crate::domain::record::MemberRecord;
 use crate::domain::state::ClusterSpec;
 use crate::domain::sync::SyncConfig;
 use crate::domain::types::{BootTime, Epoch, GuardId, Lsn, MemberName, SystemId};
-use crate::node::{MakeDatabase, Place, Surroundings};
+use crate::node::Place;
+use crate::world::Observer;
 use crate::{Rt, watch};
 
 pub use machine::Machine;
@@ -134,28 +135,31 @@ impl SimDatabase {
 }
 
 /// All machines with a member. Clones are handles of the same machines.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub struct Databases {
     registry: registry::Registry,
-    machines: Arc<Mutex<BTreeMap<Node, Machine>>>,
+    machines: Arc<BTreeMap<Node, Machine>>,
 }
 
 impl Databases {
-    /// No machine yet: they come with the world.
-    pub fn new() -> Self {
-        Self::default()
+    /// A machine for each node of these places that has a member.
+    pub fn new(topology: &Topology, places: &[Place], observer: &Observer) -> Self {
+        let registry = registry::Registry::default();
+        let machine = |node: Node| {
+            registry.host(Topology::node_name(node).as_str(), places[node].machine);
+            (node, Machine::new(&places[node], observer.clone(), registry.clone()))
+        };
+        let machines = Arc::new(topology.members().into_iter().map(machine).collect());
+        Self { registry, machines }
     }
 
     /// The machine of a node that has a member.
     pub fn machine(&self, node: Node) -> Option<Machine> {
-        lock(&self.machines).get(&node).cloned()
+        self.machines.get(&node).cloned()
     }
-}
 
-impl MakeDatabase for Databases {
-    type Database = SimDatabase;
-
-    async fn open(&self, place: &Place, member: &Member) -> Result<Arc<SimDatabase>> {
+    /// Takes a member's database on for an agent that starts, on a task of its daemon.
+    pub async fn take_on(&self, place: &Place, member: &Member) -> Result<Arc<SimDatabase>> {
         let Some(machine) = self.machine(place.node) else {
             return Err(Error::Machine(format!("there is no place for {}", member.name)));
         };
@@ -163,7 +167,8 @@ impl MakeDatabase for Databases {
         Ok(Arc::new(SimDatabase::new(member.name.clone(), machine)))
     }
 
-    fn machine_died(&self, place: &Place, torn: bool) {
+    /// The machine has lost its power; all its tasks are dropped.
+    pub fn machine_died(&self, place: &Place, torn: bool) {
         if let Some(machine) = self.machine(place.node) {
             // Of what was not synced a part can have come to the disk by itself.
             let most = if torn { 8 } else { 0 };
@@ -172,31 +177,25 @@ impl MakeDatabase for Databases {
         }
     }
 
-    fn machine_started(&self, place: &Place) {
+    /// The machine has been booted.
+    pub fn machine_started(&self, place: &Place) {
         if let Some(machine) = self.machine(place.node) {
             machine.power_back();
         }
     }
 
-    fn begin(&self, place: &Place, number: usize, fault: &schedule::Kind) {
+    /// A fault of the plan, under its number there, begins on this node. Those that concern neither
+    /// guard nor PostgreSQL nor its disk are told all the same.
+    pub fn begin(&self, place: &Place, number: usize, fault: &schedule::Kind) {
         if let Some(machine) = self.machine(place.node) {
             machine.begin_fault(number, fault);
         }
     }
 
-    fn end(&self, place: &Place, number: usize, _: &schedule::Kind) {
+    /// A fault that lasts ends.
+    pub fn end(&self, place: &Place, number: usize) {
         if let Some(machine) = self.machine(place.node) {
             machine.end_fault(number);
-        }
-    }
-
-    fn built(&self, surroundings: &Surroundings) {
-        for node in surroundings.plan.topology.members() {
-            let Some(place) = surroundings.places.get(node) else { continue };
-            self.registry.host(Topology::node_name(node).as_str(), place.machine);
-            let observer = surroundings.observer.clone();
-            let machine = Machine::new(place, observer, self.registry.clone());
-            lock(&self.machines).insert(node, machine);
         }
     }
 }

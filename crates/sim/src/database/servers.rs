@@ -12,7 +12,6 @@ use tokio::sync::Notify;
 
 use super::Databases;
 use super::machine::Machine;
-use crate::run::play;
 
 fn refused(why: pg::Refused) -> Refused {
     match why {
@@ -112,13 +111,21 @@ impl Servers for Databases {
     }
 }
 
-impl play::Databases for Databases {
-    fn writers(&self) -> Vec<(Node, u64)> {
-        let machines = super::lock(&self.machines);
-        machines.iter().filter_map(|(node, m)| Some((*node, m.writes()?))).collect()
+// What no client can know.
+impl Databases {
+    /// Which servers would accept and acknowledge a write at this instant, with their timelines.
+    pub fn writers(&self) -> Vec<(Node, u64)> {
+        self.machines.iter().filter_map(|(node, m)| Some((*node, m.writes()?))).collect()
     }
 
-    fn take_cancelled(&self) -> Vec<Value> {
+    /// How many standbys stream this timeline.
+    pub fn streaming(&self, timeline: u64) -> usize {
+        let streams = |machine: &Machine| machine.lock().host.server.status().ok()?.streaming;
+        self.machines.values().filter_map(streams).filter(|t| u64::from(t.0) == timeline).count()
+    }
+
+    /// Rows of commits whose wait for standbys was given up since this was asked last.
+    pub fn take_cancelled(&self) -> Vec<Value> {
         self.registry.take_cancelled()
     }
 }

@@ -12,15 +12,15 @@ use tokio::sync::oneshot;
 use super::Faults;
 use crate::SimClock;
 use crate::domain::types::MemberName;
+use crate::node;
 use crate::node::daemon::Signal;
-use crate::node::{self, MakeDatabase};
 use crate::operator::{self, Outcome, Request};
 use crate::world::cluster_name;
 
 /// How long an operator waits before asking again.
 const AGAIN: Duration = Duration::from_millis(500);
 
-impl<M: MakeDatabase> Faults<M> {
+impl Faults {
     pub(super) fn act(&self, number: usize) {
         if exec::now() >= self.horizon() {
             return;

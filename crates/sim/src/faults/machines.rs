@@ -9,7 +9,7 @@ use std::time::Duration;
 use quorate_world::exec::{self, ScopeId};
 use quorate_world::schedule::{self, Kind, Processes, Wipe};
 
-use crate::node::{MakeDatabase, Node};
+use crate::node::Node;
 
 /// As slow as a clock may be made to run, in parts per million: a machine that is frozen.
 const FROZEN_PPM: i64 = -999_999;
@@ -36,8 +36,8 @@ struct Ills {
 }
 
 /// All faults of machines that go on.
-pub struct Machines<M> {
-    nodes: Vec<Node<M>>,
+pub struct Machines {
+    nodes: Vec<Node>,
     /// The rate that each clock has without faults.
     rates: Vec<i64>,
     active: BTreeMap<usize, Active>,
@@ -45,9 +45,9 @@ pub struct Machines<M> {
     ills: Vec<Ills>,
 }
 
-impl<M: MakeDatabase> Machines<M> {
+impl Machines {
     /// None, on these nodes, whose clocks have these rates.
-    pub fn new(nodes: Vec<Node<M>>, rates: Vec<i64>) -> Self {
+    pub fn new(nodes: Vec<Node>, rates: Vec<i64>) -> Self {
         let well = |ppm: &i64| Ills {
             off: false,
             torn: false,
@@ -95,7 +95,7 @@ impl<M: MakeDatabase> Machines<M> {
         let still = |scope: &ScopeId| self.active.values().any(|a| a.paused == Some(*scope));
         over.paused.into_iter().filter(|scope| !still(scope)).for_each(exec::resume);
         if let Some(node) = self.nodes.get(over.node) {
-            node.databases().end(node.place(), number, &over.kind);
+            node.databases().end(node.place(), number);
         }
         self.work_out(over.node);
     }

@@ -23,7 +23,7 @@ use quorate_world::exec::{self, MachineId, Nanos};
 use quorate_world::net::Quality;
 use quorate_world::schedule::{self, Event, Kind, Plan, Roles, Traffic, Trigger, Who};
 
-use crate::node::{MakeDatabase, Node};
+use crate::node::Node;
 use crate::world::Observer;
 use links::{Effect, Links, Rule};
 use machines::Machines;
@@ -39,36 +39,31 @@ enum Waiting {
     Act(usize, Trigger),
 }
 
-struct Inner<M> {
+struct Inner {
     plan: Plan,
-    nodes: Vec<Node<M>>,
+    nodes: Vec<Node>,
     clients: Vec<MachineId>,
     observer: Observer,
-    state: Mutex<State<M>>,
+    state: Mutex<State>,
     waiting: Mutex<Vec<Waiting>>,
 }
 
-struct State<M> {
+struct State {
     links: Links,
-    machines: Machines<M>,
+    machines: Machines,
     /// Faults that go on, by their place in the plan.
     active: BTreeMap<usize, schedule::Node>,
 }
 
 /// The faults of a run. Clones share them.
-pub struct Faults<M>(Arc<Inner<M>>);
+#[derive(Clone)]
+pub struct Faults(Arc<Inner>);
 
-impl<M> Clone for Faults<M> {
-    fn clone(&self) -> Self {
-        Self(self.0.clone())
-    }
-}
-
-impl<M: MakeDatabase> Faults<M> {
+impl Faults {
     /// Those of a plan, for these nodes and machines of clients, on a network of this quality.
     pub fn new(
         plan: &Plan,
-        nodes: &[Node<M>],
+        nodes: &[Node],
         clients: Vec<MachineId>,
         observer: Observer,
         usual: Quality,
@@ -89,7 +84,7 @@ impl<M: MakeDatabase> Faults<M> {
         }))
     }
 
-    fn state(&self) -> MutexGuard<'_, State<M>> {
+    fn state(&self) -> MutexGuard<'_, State> {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use crate::agent::driver;
 use crate::agent::{self, Member};
+use crate::database::Databases;
 use crate::domain::alarm::Alarm;
 use crate::domain::types::NodeName;
+use crate::node::Place;
 use crate::node::controller::{self, Controller};
 use crate::node::front::Fronts;
-use crate::node::{MakeDatabase, Place};
 use crate::raft::AsyncRuntime as _;
 use crate::runtime::{Boxed, first_of};
 use crate::session::Client;
@@ -53,15 +54,15 @@ pub enum Failed {
 }
 
 /// What a daemon is made of.
-pub struct Daemon<M: MakeDatabase> {
+pub struct Daemon {
     /// Name of the node.
     pub node: NodeName,
     /// The controller, where it has one.
     pub controller: Option<Controller>,
     /// The members that it runs.
     pub members: Vec<Member>,
-    /// Makes their databases.
-    pub databases: M,
+    /// Where their databases are.
+    pub databases: Databases,
     /// Where it runs.
     pub place: Place,
     /// Calls controllers.
@@ -84,7 +85,7 @@ pub struct Daemon<M: MakeDatabase> {
 
 type Task<T> = <Rt as crate::raft::AsyncRuntime>::JoinHandle<T>;
 
-impl<M: MakeDatabase> Daemon<M> {
+impl Daemon {
     /// Runs until it is told to end.
     ///
     /// # Errors
@@ -190,7 +191,7 @@ impl<M: MakeDatabase> Daemon<M> {
         let mut members = Vec::new();
         for member in &self.members {
             let database =
-                self.databases.open(&self.place, member).await.map_err(|source| {
+                self.databases.take_on(&self.place, member).await.map_err(|source| {
                     Failed::Database { member: member.name.to_string(), source }
                 })?;
             members.push((member.clone(), database));

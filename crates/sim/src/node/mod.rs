@@ -5,17 +5,14 @@
 //!   controller  its controller, as `src/node/controller.rs` composes it
 //!   front       what of it the outside reaches
 //!   alarms      what is wrong with it
-//!   nothing     the database of nodes that have none
 //! ```
 
 pub mod alarms;
 pub mod controller;
 pub mod daemon;
 pub mod front;
-pub mod nothing;
 
 use std::collections::BTreeMap;
-use std::future::Future;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -24,7 +21,7 @@ use quorate_world::net;
 use quorate_world::schedule;
 
 use crate::agent::Member;
-use crate::agent::driver::{self, Database};
+use crate::database::Databases;
 use crate::disk::Disk;
 use crate::domain::types::{NodeName, Tags};
 use crate::node::alarms::NodeAlarms;
@@ -46,64 +43,6 @@ pub struct Place {
     pub node: schedule::Node,
     /// Its machine.
     pub machine: MachineId,
-}
-
-/// Makes the databases of members, and is told what happens to their machines. The guard and
-/// PostgreSQL outlive the daemon.
-pub trait MakeDatabase: Clone + Send + Sync + 'static {
-    /// What it makes.
-    type Database: Database;
-
-    /// Opens a member's database for an agent that starts, on a task of its daemon.
-    fn open(
-        &self,
-        place: &Place,
-        member: &Member,
-    ) -> impl Future<Output = Result<Arc<Self::Database>, driver::Error>> + Send;
-
-    /// The daemon of this node has died, in whatever way; all its tasks are dropped.
-    fn daemon_died(&self, place: &Place) {
-        let _ = place;
-    }
-
-    /// The machine has lost its power; all its tasks are dropped.
-    fn machine_died(&self, place: &Place, torn: bool) {
-        let _ = (place, torn);
-    }
-
-    /// The machine has been booted.
-    fn machine_started(&self, place: &Place) {
-        let _ = place;
-    }
-
-    /// A fault of the plan, under its number there, begins on this node: whom it hits is looked up.
-    /// Those that concern neither guard nor PostgreSQL nor its disk are told all the same.
-    fn begin(&self, place: &Place, number: usize, fault: &schedule::Kind) {
-        let _ = (place, number, fault);
-    }
-
-    /// A fault that lasts ends.
-    fn end(&self, place: &Place, number: usize, fault: &schedule::Kind) {
-        let _ = (place, number, fault);
-    }
-
-    /// The world is built: this is where everything is. Told once, before anything runs.
-    fn built(&self, surroundings: &Surroundings) {
-        let _ = surroundings;
-    }
-}
-
-/// What databases may know of the world that they are in.
-#[derive(Clone)]
-pub struct Surroundings {
-    /// The plan of the run.
-    pub plan: schedule::Plan,
-    /// Where the nodes are, by index.
-    pub places: Vec<Place>,
-    /// The machine of clients.
-    pub clients: MachineId,
-    /// Who sees everything: servers tell what no controller knows.
-    pub observer: Observer,
 }
 
 /// What a node is set up with.
@@ -140,10 +79,10 @@ struct State {
     up: bool,
 }
 
-struct Inner<M> {
+struct Inner {
     setup: Setup,
     disk: Disk,
-    databases: M,
+    databases: Databases,
     observer: Observer,
     state: Mutex<State>,
     /// How many faults keep the daemon from being started.
@@ -152,17 +91,12 @@ struct Inner<M> {
 
 /// A node. Clones are handles of one node. Its methods belong to the world: nothing that runs on
 /// the node may call them.
-pub struct Node<M>(Arc<Inner<M>>);
+#[derive(Clone)]
+pub struct Node(Arc<Inner>);
 
-impl<M> Clone for Node<M> {
-    fn clone(&self) -> Self {
-        Self(self.0.clone())
-    }
-}
-
-impl<M: MakeDatabase> Node<M> {
+impl Node {
     /// A node whose machine is up, and whose daemon does not run yet.
-    pub fn new(setup: Setup, disk: Disk, databases: M, observer: Observer) -> Self {
+    pub fn new(setup: Setup, disk: Disk, databases: Databases, observer: Observer) -> Self {
         let state = State {
             raft: setup.raft.clone(),
             member: setup.member.clone(),
@@ -192,8 +126,8 @@ impl<M: MakeDatabase> Node<M> {
         &self.0.disk
     }
 
-    /// What makes its database.
-    pub fn databases(&self) -> &M {
+    /// The databases of all nodes.
+    pub fn databases(&self) -> &Databases {
         &self.0.databases
     }
 
@@ -322,7 +256,6 @@ impl<M: MakeDatabase> Node<M> {
         };
         fronts.clear();
         self.0.disk.process_died();
-        self.0.databases.daemon_died(self.place());
         self.0.observer.ended(self.place().node);
         let name = &self.0.setup.name;
         crate::trace(|| format!("{name}: hanode is gone"));
@@ -389,7 +322,7 @@ pub fn address(name: &str) -> String {
 }
 
 /// The service manager of a node.
-async fn supervise<M: MakeDatabase>(node: Node<M>) {
+async fn supervise(node: Node) {
     let mut held = node.0.held.subscribe();
     loop {
         if held.wait_for(|held| *held == 0).await.is_err() {

@@ -18,6 +18,7 @@ use quorate_world::timeline::{Class, Story};
 use super::control::{Control, words};
 use super::failure::LINES_MAX;
 use super::outcome::{Found, Outcome};
+use crate::database::Databases;
 use crate::domain::event::EventKind;
 use crate::node;
 use crate::world::{Observer, Sim, cluster_name};
@@ -44,15 +45,6 @@ pub struct Played {
     pub story: String,
     /// The trace, where it was asked for.
     pub trace: Vec<String>,
-}
-
-/// Databases that can be looked into: what no client can know.
-pub trait Databases: node::MakeDatabase + Servers {
-    /// Which servers would accept and acknowledge a write at this instant, with their timelines.
-    fn writers(&self) -> Vec<(Node, u64)>;
-
-    /// Rows of commits whose wait for standbys was given up since this was asked last.
-    fn take_cancelled(&self) -> Vec<Value>;
 }
 
 /// How often members are asked in the heal phase, in milliseconds.
@@ -94,9 +86,8 @@ fn millis() -> u64 {
 }
 
 /// A run that goes on.
-struct Run<M> {
-    sim: Sim<M>,
-    databases: M,
+struct Run {
+    sim: Sim,
     clients: Clients<Book>,
     control: Control,
     /// The index of the newest agreed state that was looked at.
@@ -104,14 +95,15 @@ struct Run<M> {
     healed_ms: Option<u64>,
 }
 
-/// Runs a plan with the modelled PostgreSQL.
+/// Runs a plan.
 pub fn play(plan: &Plan, told: Told) -> Played {
-    play_with(plan, crate::database::Databases::new(), told)
+    play_with(plan, told, |databases| databases)
 }
 
-/// Runs a plan with these databases.
-pub fn play_with<M: Databases>(plan: &Plan, databases: M, told: Told) -> Played {
-    let sim = Sim::build(plan, databases.clone());
+/// Runs a plan whose clients reach the databases through `front`: one that lies shows what is found.
+pub fn play_with<S: Servers>(plan: &Plan, told: Told, front: fn(Databases) -> S) -> Played {
+    let sim = Sim::build(plan);
+    let servers = front(sim.databases().clone());
     sim.world().keep_trace(told == Told::Trace);
     if told == Told::Printed {
         sim.world().print_trace();
@@ -120,14 +112,14 @@ pub fn play_with<M: Databases>(plan: &Plan, databases: M, told: Told) -> Played 
         plan.topology.members().iter().map(|n| (*n, sim.nodes()[*n].place().machine)).collect();
     for (node, machine) in &members {
         let node = sim.nodes()[*node].clone();
-        drop(exec::spawn_on(ScopeId::WORLD, sockets(databases.clone(), node, *machine)));
+        drop(exec::spawn_on(ScopeId::WORLD, sockets(servers.clone(), node, *machine)));
     }
     let book = Book { observer: sim.observer().clone(), told: told != Told::Nothing };
     let scope = exec::scope(sim.clients(), "clients");
     let clients = Clients::start(scope, &plan.settings.workload, &members, book);
     sim.start();
     let control = Control::default();
-    let mut run = Run { sim, databases, clients, control, index: 0, healed_ms: None };
+    let mut run = Run { sim, clients, control, index: 0, healed_ms: None };
     if run.until(plan.horizon_ms).is_continue() {
         // Whatever it was is with the judge.
         let _ = run.heal();
@@ -136,11 +128,11 @@ pub fn play_with<M: Databases>(plan: &Plan, databases: M, told: Told) -> Played 
 }
 
 /// Sees to it that a machine takes connections for its server, whenever it has power.
-async fn sockets<M: Databases>(databases: M, node: node::Node<M>, machine: MachineId) {
+async fn sockets(servers: impl Servers, node: node::Node, machine: MachineId) {
     let mut scope = None;
     loop {
         if node.is_up() && scope.is_none_or(|scope| !exec::is_alive(scope)) {
-            scope = Some(clients::attend(&databases, node.place().node, machine));
+            scope = Some(clients::attend(&servers, node.place().node, machine));
         }
         exec::sleep(SOCKETS).await;
     }
@@ -149,11 +141,11 @@ async fn sockets<M: Databases>(databases: M, node: node::Node<M>, machine: Machi
 /// A run ends early where something is found.
 type Flow = ControlFlow<()>;
 
-impl<M: Databases> Run<M> {
+impl Run {
     /// Runs to a time, in milliseconds, and looks after each step.
     fn until(&mut self, at_ms: u64) -> Flow {
-        let Run { sim, databases, control, index, .. } = self;
-        let flow = sim.run_until(at_ms, &mut |sim| look(sim, databases, control, index));
+        let Run { sim, control, index, .. } = self;
+        let flow = sim.run_until(at_ms, &mut |sim| look(sim, control, index));
         match flow {
             ControlFlow::Continue(()) => ControlFlow::Continue(()),
             ControlFlow::Break(_) => ControlFlow::Break(()),
@@ -271,12 +263,7 @@ impl<M: Databases> Run<M> {
 }
 
 /// Looks at the world from outside, after each step.
-fn look<M: Databases>(
-    sim: &Sim<M>,
-    databases: &M,
-    control: &mut Control,
-    index: &mut u64,
-) -> ControlFlow<String> {
+fn look(sim: &Sim, control: &mut Control, index: &mut u64) -> ControlFlow<String> {
     let mut seen = sim.observer().seen();
     let at = micros();
     if seen.newest.index > *index {
@@ -296,6 +283,7 @@ fn look<M: Databases>(
             }
         }
     }
+    let databases = sim.databases();
     databases.take_cancelled().into_iter().for_each(|row| seen.judge.wait_cancelled(row));
     seen.judge.look_at_writers(at, &databases.writers());
     match seen.judge.violation() {

@@ -10,14 +10,11 @@ use quorate_sim::domain::command::{Change, Command};
 use quorate_sim::domain::level::Level;
 use quorate_sim::domain::state::ClusterSpec;
 use quorate_sim::domain::types::{ClusterName, MemberName, WallMillis};
-use quorate_sim::node::nothing::NoDatabases;
 use quorate_sim::world::Sim;
 use quorate_world::exec;
 use quorate_world::schedule::{
     self, Act, Controller, Fault, Kind, Operation, Plan, Profile, Topology, Who, Wipe,
 };
-
-type Group = Sim<NoDatabases>;
 
 /// A plan of voters, and of spare controllers after them, without members and without faults.
 fn plan(seed: u64, voters: usize, spares: usize) -> Plan {
@@ -33,13 +30,13 @@ fn plan(seed: u64, voters: usize, spares: usize) -> Plan {
     plan
 }
 
-fn started(plan: &Plan) -> Group {
-    let sim = Sim::build(plan, NoDatabases);
+fn started(plan: &Plan) -> Sim {
+    let sim = Sim::build(plan);
     sim.start();
     sim
 }
 
-fn run(sim: &Group, for_ms: u64) {
+fn run(sim: &Sim, for_ms: u64) {
     let until = exec::now() / 1_000_000 + for_ms;
     let end = sim.run_until(until, &mut |_| ControlFlow::Continue(()));
     assert_eq!(end, ControlFlow::Continue(()));
@@ -48,7 +45,7 @@ fn run(sim: &Group, for_ms: u64) {
 }
 
 /// Runs until something holds.
-fn until(sim: &Group, what: &str, limit_ms: u64, mut holds: impl FnMut(&Group) -> bool) {
+fn until(sim: &Sim, what: &str, limit_ms: u64, mut holds: impl FnMut(&Sim) -> bool) {
     for _ in 0..limit_ms.div_ceil(10) {
         if holds(sim) {
             return;
@@ -58,7 +55,7 @@ fn until(sim: &Group, what: &str, limit_ms: u64, mut holds: impl FnMut(&Group) -
     panic!("never: {what}");
 }
 
-fn leader(sim: &Group) -> usize {
+fn leader(sim: &Sim) -> usize {
     until(sim, "a leader", 60_000, |sim| sim.leader().is_some());
     sim.leader().unwrap()
 }
@@ -70,7 +67,7 @@ fn command(name: &str) -> Command {
 }
 
 /// Proposes a cluster of this name on a node, and tells whether that was answered.
-fn propose(sim: &Group, node: usize, name: &str) -> Arc<Mutex<bool>> {
+fn propose(sim: &Sim, node: usize, name: &str) -> Arc<Mutex<bool>> {
     let created = Arc::new(Mutex::new(false));
     if let (Some(part), Some(scope)) = (sim.nodes()[node].part(), sim.nodes()[node].daemon()) {
         let (done, command) = (created.clone(), command(name));
@@ -83,7 +80,7 @@ fn propose(sim: &Group, node: usize, name: &str) -> Arc<Mutex<bool>> {
 }
 
 /// Creates a cluster of this name through whoever leads.
-fn create(sim: &Group, name: &str) {
+fn create(sim: &Sim, name: &str) {
     for _ in 0..30 {
         let created = propose(sim, leader(sim), name);
         for _ in 0..220 {
@@ -96,12 +93,12 @@ fn create(sim: &Group, name: &str) {
     panic!("{name} is never created");
 }
 
-fn clusters(sim: &Group, node: usize) -> usize {
+fn clusters(sim: &Sim, node: usize) -> usize {
     let seen = sim.observer().seen();
     seen.applied.get(&node).map_or(0, |applied| applied.state.clusters.len())
 }
 
-fn all_have(sim: &Group, nodes: &[usize], count: usize) {
+fn all_have(sim: &Sim, nodes: &[usize], count: usize) {
     until(sim, "all have applied it", 60_000, |sim| {
         nodes.iter().all(|node| clusters(sim, *node) == count)
     });
@@ -263,7 +260,7 @@ fn controllers_come_and_go() {
             act(45_000, Act::RemoveController { node: Who::Node(0) }),
         ];
         let sim = started(&plan);
-        let voters = |sim: &Group| -> Vec<u64> {
+        let voters = |sim: &Sim| -> Vec<u64> {
             let part = sim.nodes()[leader(sim)].part().unwrap();
             part.raft.metrics().voters.keys().copied().collect()
         };

@@ -6,4 +6,3 @@ mod history;
 mod mutants;
 mod nodes;
 mod play;
-mod toy;

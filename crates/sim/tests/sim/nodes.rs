@@ -1,9 +1,7 @@
-//! Whole nodes in the simulated world: controllers, agents, and databases that are the least that
-//! agents take for some.
+//! Whole nodes in the simulated world: controllers, agents and databases, without clients.
 
 use std::ops::ControlFlow;
 
-use crate::toy::Toys;
 use quorate_sim::world::Sim;
 use quorate_world::exec;
 use quorate_world::schedule::{self, Act, Fault, Kind, Operation, Plan, Profile, Topology, Who};
@@ -19,16 +17,24 @@ fn plan(seed: u64, nodes: usize) -> Plan {
     plan
 }
 
-fn run(sim: &Sim<Toys>, until_ms: u64) {
+fn run(sim: &Sim, until_ms: u64) {
     let end = sim.run_until(until_ms, &mut |_| ControlFlow::Continue(()));
     assert_eq!(end, ControlFlow::Continue(()));
     assert_eq!(sim.world().take_panics(), []);
     assert_eq!(sim.observer().seen().judge.violation(), None);
 }
 
-fn until(sim: &Sim<Toys>, toys: &Toys, what: &str, holds: impl Fn(&Toys) -> bool) {
+/// Runs until a member is open for writes in an epoch above `above`, and so many stream from it.
+/// Returns its node and that epoch.
+fn until(sim: &Sim, what: &str, above: u64, standbys: usize) -> (usize, u64) {
     let limit = exec::now() / 1_000_000 + 60_000;
-    while !holds(toys) {
+    loop {
+        if let [(node, epoch)] = sim.databases().writers()[..]
+            && epoch > above
+            && sim.databases().streaming(epoch) >= standbys
+        {
+            return (node, epoch);
+        }
         let now = exec::now() / 1_000_000;
         if now >= limit {
             for line in sim.world().take_trace().iter().filter(|l| l.contains(" log ")) {
@@ -40,31 +46,23 @@ fn until(sim: &Sim<Toys>, toys: &Toys, what: &str, holds: impl Fn(&Toys) -> bool
     }
 }
 
-fn whole(toys: &Toys, count: usize) -> bool {
-    toys.primaries().len() == 1 && toys.streaming() == count - 1
-}
-
 #[test]
 fn a_cluster_comes_up_and_fails_over() {
     for seed in 0..2 {
-        let toys = Toys::default();
-        let sim = Sim::build(&plan(seed, 3), toys.clone());
+        let sim = Sim::build(&plan(seed, 3));
         sim.world().keep_trace(true);
         sim.start();
-        until(&sim, &toys, "it comes up", |toys| whole(toys, 3));
-        let (first, epoch) = toys.primaries()[0].clone();
-        toys.crash(first.as_str());
-        until(&sim, &toys, "it fails over", |toys| whole(toys, 3) && toys.primaries()[0].1 > epoch);
+        let (first, epoch) = until(&sim, "it comes up", 0, 2);
+        let crash = Kind::CrashBackend { node: Who::Node(first) };
+        sim.databases().begin(sim.nodes()[first].place(), 0, &crash);
+        until(&sim, "it fails over", epoch, 2);
         // Without a standby that confirms commits nobody could take over.
         run(&sim, exec::now() / 1_000_000 + 12_000);
-        let (second, epoch) = toys.primaries()[0].clone();
-        let node = Topology::node_of(&second).unwrap();
-        sim.nodes()[node].power_off(false);
-        until(&sim, &toys, "another leads", |toys| {
-            toys.primaries().iter().any(|(_, e)| *e > epoch)
-        });
-        sim.nodes()[node].power_on();
-        until(&sim, &toys, "it comes back", |toys| whole(toys, 3));
+        let (second, epoch) = until(&sim, "it stays whole", epoch, 2);
+        sim.nodes()[second].power_off(false);
+        until(&sim, "another leads", epoch, 0);
+        sim.nodes()[second].power_on();
+        until(&sim, "it comes back", epoch, 2);
     }
 }
 
@@ -80,13 +78,10 @@ fn faults_and_operators_of_a_plan_are_carried_out() {
     let target = Who::Standby(0);
     plan.operations = vec![Operation { at_ms: 30_000, on: None, what: Act::Switchover { target } }];
     let hash = || {
-        let toys = Toys::default();
-        let sim = Sim::build(&plan, toys.clone());
+        let sim = Sim::build(&plan);
         sim.start();
         run(&sim, 60_000);
-        until(&sim, &toys, "it heals", |toys| whole(toys, 3));
-        let epochs = toys.primaries()[0].1;
-        assert!(epochs.0 >= 4, "{epochs}");
+        until(&sim, "it heals, in the fourth epoch or later", 3, 2);
         let seen = sim.observer().seen();
         let texts: Vec<String> =
             seen.timeline.entries().iter().map(|entry| entry.text.clone()).collect();
