@@ -267,7 +267,7 @@ pub struct UpkeepDuty {
     pub active: bool,
     /// Whether the file systems are as good as full: then nothing is kept for members that are
     /// away.
-    pub out_of_room: bool,
+    pub out_of_space: bool,
 }
 
 /// What an ordered stop waits for.
@@ -332,7 +332,7 @@ pub struct Survey {
 
 /// Whether a copy of the primary would fit.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct CopyRoom {
+pub struct CopySpace {
     /// Bytes that the copy takes, with what has to stay free after it.
     pub needed_bytes: u64,
     /// Bytes that are free for it.
@@ -612,14 +612,14 @@ pub trait Database: Send + Sync + 'static {
 
     /// Whether a copy of the primary fits beside what is here. Removes replaced data directories
     /// where it does not, and the bounds for them allow it; touches nothing else.
-    fn room_for_copy(&self, duty: &FollowDuty) -> impl Future<Output = Result<CopyRoom>> + Send;
+    fn space_for_copy(&self, duty: &FollowDuty) -> impl Future<Output = Result<CopySpace>> + Send;
 
     /// Looks at the file systems of the member. At most one look is under way: where one hangs,
     /// others fail at once.
     fn survey(&self) -> impl Future<Output = Result<Survey>> + Send;
 
     /// Whether PostgreSQL has said, since it was started last, that there was no room on a disk.
-    fn said_no_room(&self) -> impl Future<Output = Result<bool>> + Send;
+    fn said_no_space(&self) -> impl Future<Output = Result<bool>> + Send;
 
     /// Whether it is proven that the data is why PostgreSQL ended before it answered. Nothing else is
     /// a reason to give data up: neither settings, nor files that are missing elsewhere, nor that no

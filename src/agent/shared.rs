@@ -84,7 +84,7 @@ pub(super) struct Inner {
     /// Data directories kept aside.
     pub aside: Vec<Aside>,
     /// Whether PostgreSQL ended with the words that there was no room.
-    pub no_room_said: bool,
+    pub no_space_said: bool,
     /// Which run of the agent this is, and how many reports it has made.
     pub run: u64,
     pub reports: u64,
@@ -119,7 +119,7 @@ impl<D: Database, C: Clock> Shared<D, C> {
             noticed: 0,
             disks: Disks::default(),
             aside: Vec::new(),
-            no_room_said: false,
+            no_space_said: false,
             run: clock.wall().0,
             reports: 0,
             loaded: false,

@@ -95,8 +95,8 @@ fn take_in<D: Database, C: Clock>(
         let changed = inner.disks.level() != disks.level() || inner.aside != aside;
         (inner.disks, inner.aside) = (disks, aside);
         // It runs, so there was room enough for a start.
-        inner.no_room_said &= !inner.life.was_ready;
-        (inner.no_room_said, changed)
+        inner.no_space_said &= !inner.life.was_ready;
+        (inner.no_space_said, changed)
     };
     let mut alarms: Vec<Alarm> =
         stuck_start.map(|text| Alarm::new(AlarmCode::StartStuck, text)).into_iter().collect();

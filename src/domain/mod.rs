@@ -113,7 +113,7 @@ mod reconcile_test;
 #[cfg(test)]
 mod rescue_test;
 #[cfg(test)]
-mod room_test;
+mod space_test;
 #[cfg(test)]
 mod spec_test;
 #[cfg(test)]

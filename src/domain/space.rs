@@ -94,7 +94,7 @@ impl Disks {
 
     /// Whether a rewind has room. On a WAL disk of its own nobody can make any: where that is full, its
     /// WAL is on the disk of the data meanwhile, with as much that comes from the primary.
-    pub fn have_room_for_rewind(&self) -> bool {
+    pub fn have_space_for_rewind(&self) -> bool {
         let full = |space: &Space| space.level() == Level::Critical;
         match (self.data, self.wal.filter(Space::is_short_for_wal)) {
             (Some(data), _) if full(&data) => false,
@@ -144,7 +144,7 @@ mod tests {
         let space = |free: u64, total: u64| {
             Some(Space { free_bytes: free * MIB, total_bytes: total * MIB })
         };
-        let room = |data, wal| Disks { data, wal }.have_room_for_rewind();
+        let room = |data, wal| Disks { data, wal }.have_space_for_rewind();
         assert!(room(None, None) && room(space(900, 1000), None));
         assert!(!room(space(10, 1000), None) && !room(space(10, 1000), space(900, 1000)));
         assert!(room(space(900, 1000), space(0, 400)));

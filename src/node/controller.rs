@@ -27,7 +27,7 @@ use crate::controller::{self, Memory};
 use crate::domain::alarm::{Alarm, AlarmCode};
 use crate::domain::space::Level;
 use crate::net::Identity;
-use crate::raft::{self, Disk, Peer, Room, kv_rocks::KvRocks};
+use crate::raft::{self, Disk, Peer, StoreSpace, kv_rocks::KvRocks};
 use crate::runtime::BootRuntime;
 
 /// How long is waited at first and at most until the store is opened anew.
@@ -114,7 +114,7 @@ impl Controller {
             let disk = disk.clone();
             // The store may have failed for want of room.
             let spend = spawn_blocking(move || match disk.look_and_spend() {
-                Ok(room) if room.level() == Level::Critical => disk.spend(),
+                Ok(store) if store.level() == Level::Critical => disk.spend(),
                 _ => false,
             });
             if let Ok(Ok(true)) = tokio::time::timeout(LOOK, spend).await {
@@ -273,8 +273,8 @@ impl Controller {
                     // PostgreSQL would take the room of the reserve before the store does: there
                     // it is spent only once the store has failed.
                     let shared = neighbours.iter().any(|dir| own.shares_with(dir));
-                    let room = if shared { own.look() } else { own.look_and_spend() };
-                    room.map(|room| (room, shared))
+                    let store = if shared { own.look() } else { own.look_and_spend() };
+                    store.map(|store| (store, shared))
                 });
                 let looked = match tokio::time::timeout(LOOK, &mut look).await {
                     Ok(looked) => looked,
@@ -284,7 +284,7 @@ impl Controller {
                     }
                 };
                 let found = looked.ok().and_then(Result::ok);
-                let alarm = found.and_then(|(room, shared)| alarm(disk.dir(), &room, shared));
+                let alarm = found.and_then(|(store, shared)| alarm(disk.dir(), &store, shared));
                 let short = alarm.is_some();
                 let code = alarm.as_ref().map(|a| a.code);
                 if code != known {
@@ -305,13 +305,13 @@ impl Controller {
 
 /// The alarm about the store's disk. Where it is a member's disk as well, that member's own alarm
 /// comes first.
-fn alarm(dir: &Path, room: &Room, shared: bool) -> Option<Alarm> {
-    let (free, total) = (room.space.free_bytes / MIB, room.space.total_bytes / MIB);
-    let (code, what) = match room.level() {
+fn alarm(dir: &Path, store: &StoreSpace, shared: bool) -> Option<Alarm> {
+    let (free, total) = (store.space.free_bytes / MIB, store.space.total_bytes / MIB);
+    let (code, what) = match store.level() {
         Level::Enough => return None,
         Level::Low if shared => return None,
         Level::Low => (AlarmCode::SpaceLow, "make room before the controller stops"),
-        Level::Critical if room.reserved => {
+        Level::Critical if store.reserved => {
             (AlarmCode::SpaceCritical, "the controller stops once it is full: make room")
         }
         Level::Critical => (

@@ -108,7 +108,7 @@ impl Layout {
 
     /// Removes the oldest of what is kept aside until `enough` says so, but none that would still
     /// be kept, at most `count_max` of them, if one more were put there. Returns what was removed.
-    pub fn make_room(
+    pub fn make_space(
         &self,
         count_max: usize,
         user: &OsUser,
@@ -312,11 +312,11 @@ mod tests {
             std::fs::write(layout.pgdata.join("x"), "x").unwrap();
             layout.keep_aside(WallMillis(n * 1000), "x").unwrap();
         }
-        assert_eq!(layout.make_room(2, &user(), || true).unwrap(), Vec::<PathBuf>::new());
-        assert_eq!(layout.make_room(9, &user(), || false).unwrap(), Vec::<PathBuf>::new());
-        assert_eq!(layout.make_room(3, &user(), || false).unwrap().len(), 2);
-        assert_eq!(layout.make_room(3, &user(), || false).unwrap().len(), 0);
-        assert_eq!(layout.make_room(0, &user(), || false).unwrap().len(), 2);
+        assert_eq!(layout.make_space(2, &user(), || true).unwrap(), Vec::<PathBuf>::new());
+        assert_eq!(layout.make_space(9, &user(), || false).unwrap(), Vec::<PathBuf>::new());
+        assert_eq!(layout.make_space(3, &user(), || false).unwrap().len(), 2);
+        assert_eq!(layout.make_space(3, &user(), || false).unwrap().len(), 0);
+        assert_eq!(layout.make_space(0, &user(), || false).unwrap().len(), 2);
         assert_eq!(layout.list_aside().unwrap(), Vec::new());
     }
 
@@ -355,7 +355,7 @@ mod tests {
         }
         let all = layout.list_aside().unwrap();
         assert!(all[0].path == link && all[0].bytes >= 10_000, "{all:?}");
-        assert_eq!(layout.make_room(2, &user(), || false).unwrap(), [all[1].path.clone()]);
+        assert_eq!(layout.make_space(2, &user(), || false).unwrap(), [all[1].path.clone()]);
         assert!(layout.prune_aside(1, 1, &user()).unwrap().is_empty());
         assert!(link.exists() && disk.join("PG_VERSION").exists());
     }
@@ -373,7 +373,7 @@ mod tests {
         std::os::unix::fs::symlink(&wal, old.join("pg_wal")).unwrap();
         // It shares the WAL as well, behind a link that cannot be followed now.
         std::os::unix::fs::symlink("pg_wal", layout.pgdata.join("pg_wal")).unwrap();
-        assert!(layout.make_room(1, &user(), || false).is_err());
+        assert!(layout.make_space(1, &user(), || false).is_err());
         assert!(segment.exists() && old.exists());
     }
 

@@ -26,7 +26,7 @@ const KEEP_ABOVE_BYTES: u64 = 128 * MIB;
 
 /// What a look found.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Room {
+pub struct StoreSpace {
     /// Room on the file system.
     pub space: Space,
     /// Whether the reserve is there.
@@ -64,7 +64,7 @@ impl Disk {
     ///
     /// # Errors
     /// The file system does not answer.
-    pub fn look(&self) -> io::Result<Room> {
+    pub fn look(&self) -> io::Result<StoreSpace> {
         let space = space(&self.dir)?;
         let reserved = self.reserve.exists();
         let bytes = RESERVE_BYTES.min(space.total_bytes / RESERVE_PART);
@@ -74,7 +74,7 @@ impl Disk {
             self.make(bytes)?;
             return self.look_only();
         }
-        Ok(Room { space, reserved })
+        Ok(StoreSpace { space, reserved })
     }
 
     /// Looks, and spends the reserve where there is as good as no room: for a disk that holds
@@ -82,10 +82,10 @@ impl Disk {
     ///
     /// # Errors
     /// The file system does not answer.
-    pub fn look_and_spend(&self) -> io::Result<Room> {
-        let room = self.look()?;
-        if !room.reserved || room.space.free_bytes >= spend_below(&room.space) {
-            return Ok(room);
+    pub fn look_and_spend(&self) -> io::Result<StoreSpace> {
+        let store = self.look()?;
+        if !store.reserved || store.space.free_bytes >= spend_below(&store.space) {
+            return Ok(store);
         }
         self.spend();
         self.look_only()
@@ -96,8 +96,8 @@ impl Disk {
         fs::remove_file(&self.reserve).is_ok()
     }
 
-    fn look_only(&self) -> io::Result<Room> {
-        Ok(Room { space: space(&self.dir)?, reserved: self.reserve.exists() })
+    fn look_only(&self) -> io::Result<StoreSpace> {
+        Ok(StoreSpace { space: space(&self.dir)?, reserved: self.reserve.exists() })
     }
 
     fn make(&self, bytes: u64) -> io::Result<()> {
@@ -123,7 +123,7 @@ fn spend_below(space: &Space) -> u64 {
     SPEND_BELOW_BYTES.min(space.total_bytes / RESERVE_PART)
 }
 
-impl Room {
+impl StoreSpace {
     /// How much room there is: as good as none once the reserve is spent.
     pub fn level(&self) -> Level {
         let by_space = match self.space {
@@ -145,13 +145,13 @@ mod tests {
         let disk = Disk::new(&root.path().join("raft"));
         assert!(disk.look().is_err(), "there is no directory yet");
         fs::create_dir(disk.dir()).unwrap();
-        let room = disk.look().unwrap();
-        if !room.reserved {
+        let store = disk.look().unwrap();
+        if !store.reserved {
             eprintln!("skipped: this machine has little room itself");
             return;
         }
         let bytes = fs::metadata(root.path().join("raft/quorate.reserve")).unwrap().blocks() * 512;
-        assert!(bytes >= RESERVE_BYTES.min(room.space.total_bytes / RESERVE_PART) / 2);
+        assert!(bytes >= RESERVE_BYTES.min(store.space.total_bytes / RESERVE_PART) / 2);
         assert!(disk.spend() && !disk.spend());
         assert!(disk.look().unwrap().reserved);
         assert!(disk.shares_with(root.path()) && disk.shares_with(&root.path().join("x/y")));
@@ -160,14 +160,14 @@ mod tests {
 
     #[test]
     fn the_level_is_that_of_a_small_store() {
-        let room = |free: u64, reserved| Room {
+        let store = |free: u64, reserved| StoreSpace {
             space: Space { free_bytes: free * MIB, total_bytes: 100 * 1024 * MIB },
             reserved,
         };
-        assert_eq!(room(50_000, true).level(), Level::Enough);
-        assert_eq!(room(1_000, true).level(), Level::Low);
-        assert_eq!(room(40, true).level(), Level::Low);
-        assert_eq!(room(31, true).level(), Level::Critical);
-        assert_eq!(room(80, false).level(), Level::Critical, "it lives on its reserve");
+        assert_eq!(store(50_000, true).level(), Level::Enough);
+        assert_eq!(store(1_000, true).level(), Level::Low);
+        assert_eq!(store(40, true).level(), Level::Low);
+        assert_eq!(store(31, true).level(), Level::Critical);
+        assert_eq!(store(80, false).level(), Level::Critical, "it lives on its reserve");
     }
 }

@@ -57,7 +57,7 @@ mod watchdog;
 pub mod wire;
 
 #[cfg(not(quorate_sim))]
-pub use disk::{Disk, Room};
+pub use disk::{Disk, StoreSpace};
 pub use error::{BarrierError, FatalReason, Leader, ProposeError, StartError, TransferError};
 pub use fitness::Fitness;
 pub use formation::FormationError;

@@ -32,7 +32,7 @@ pub(super) const WAL_SENDERS_MAX: u32 = 32;
 const REPLICATION_SLOTS_MAX: u32 = 32;
 
 /// So much room is more than is written in the seconds until a standby has found its primary.
-const ROOM_FOR_LOG: u64 = 1 << 30;
+const SPACE_FOR_LOG: u64 = 1 << 30;
 
 /// How long it may take to find the addresses of a host's name. Known ones come before that.
 const RESOLVE: Duration = Duration::from_millis(400);
@@ -96,16 +96,16 @@ impl PgDatabase {
             slot: own.member.slot_name(),
             name: own.keyring.names.of(&own.member, duty.private),
             eager,
-            roomy: eager && self.has_room_for_log().await,
+            roomy: eager && self.has_space_for_log().await,
             delay_ms: duty.delay_ms,
         })
     }
 
     /// Whether the log has so much room that nothing can take it all within seconds.
-    async fn has_room_for_log(&self) -> bool {
+    async fn has_space_for_log(&self) -> bool {
         let wal = self.settings.layout.wal_dir();
         let space = blocking(move || disk::space(&wal)).await;
-        space.is_ok_and(|space| space.is_ok_and(|space| space.free_bytes >= ROOM_FOR_LOG))
+        space.is_ok_and(|space| space.is_ok_and(|space| space.free_bytes >= SPACE_FOR_LOG))
     }
 
     /// The role of a standby that was taken over, and has long found its primary.

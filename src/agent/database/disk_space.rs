@@ -14,7 +14,7 @@ use super::error::{self, Result};
 use super::replica::QUESTION;
 use super::survey::nearest;
 use super::{PgDatabase, blocking, lock};
-use crate::agent::driver::{CopyRoom, Error};
+use crate::agent::driver::{CopySpace, Error};
 use crate::clock::{BootClock, Clock};
 use crate::disk::space;
 use crate::domain::desired::FollowDuty;
@@ -66,7 +66,7 @@ impl Share {
 }
 
 impl PgDatabase {
-    pub(super) async fn room_for_copy(&self, duty: &FollowDuty) -> Result<CopyRoom> {
+    pub(super) async fn space_for_copy(&self, duty: &FollowDuty) -> Result<CopySpace> {
         let need = self.need_of(duty).await;
         let (layout, user) = (self.settings.layout.clone(), self.user.clone());
         let count_max = self.settings.aside_count_max;
@@ -77,10 +77,10 @@ impl PgDatabase {
             let old = layout.last_data().map_err(error::place)?;
             let shares = shares(&layout, old.as_deref(), &need, &user)?;
             let enough = || shares.iter().all(|share| share.lack() == 0);
-            let removed = layout.make_room(count_max, &user, enough).map_err(error::place)?;
+            let removed = layout.make_space(count_max, &user, enough).map_err(error::place)?;
             let worst = shares.iter().max_by_key(|share| share.lack());
             let worst = worst.ok_or_else(|| Error::Failed("a copy goes nowhere".to_owned()))?;
-            Ok(CopyRoom {
+            Ok(CopySpace {
                 needed_bytes: worst.needed(),
                 free_bytes: worst.free(),
                 path: worst.path.display().to_string(),

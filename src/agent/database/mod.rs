@@ -89,7 +89,7 @@ use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use super::driver::{
-    Asked, Attached, CopyRoom, Database, Emptiness, Error, Examined, Position, Progress, Rewound,
+    Asked, Attached, CopySpace, Database, Emptiness, Error, Examined, Position, Progress, Rewound,
     RunRole, RunState, Seen, StartMode, Started, Survey, Tree, Unready, Upkeep, UpkeepDuty,
 };
 use super::hooks::Hooks;
@@ -602,8 +602,8 @@ impl Database for PgDatabase {
         self.clone_from(duty, progress).await
     }
 
-    async fn room_for_copy(&self, duty: &FollowDuty) -> Result<CopyRoom> {
-        self.room_for_copy(duty).await
+    async fn space_for_copy(&self, duty: &FollowDuty) -> Result<CopySpace> {
+        self.space_for_copy(duty).await
     }
 
     async fn survey(&self) -> Result<Survey> {
@@ -618,8 +618,8 @@ impl Database for PgDatabase {
         Ok(self.said_last().await?.map(|words| words.text))
     }
 
-    async fn said_no_room(&self) -> Result<bool> {
-        self.said_no_room().await
+    async fn said_no_space(&self) -> Result<bool> {
+        self.said_no_space().await
     }
 
     async fn primary_position(&self, duty: &FollowDuty) -> Result<(Epoch, Lsn)> {

@@ -285,7 +285,7 @@ mod tests {
             spec,
             revision: 1,
             active: true,
-            out_of_room: false,
+            out_of_space: false,
         };
         let loaded = vec!["pg_stat_statements".to_owned()];
         let own = SettingsReport { preloaded: loaded.clone(), ..Default::default() };

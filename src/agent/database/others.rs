@@ -84,7 +84,7 @@ struct View<'a> {
     primary: &'a [SlotEntry],
     ledger: &'a BTreeMap<String, Origin>,
     replay: Lsn,
-    out_of_room: bool,
+    out_of_space: bool,
     /// Places in the table of slots that copies may take; less than none where they took too many.
     places: i64,
 }
@@ -130,7 +130,7 @@ fn steps(view: &View<'_>, idle: impl Fn(&str) -> Duration) -> Vec<(String, Step)
             (None, Some(_)) => Some(Step::TellDouble),
             (None | Some(Origin::Led), None) => Some(Step::Tell),
             (Some(Origin::Copy), None) => Some(Step::DropCopy),
-            (Some(_), Some(theirs)) if view.out_of_room && !theirs.lost => Some(Step::DropCopy),
+            (Some(_), Some(theirs)) if view.out_of_space && !theirs.lost => Some(Step::DropCopy),
             (Some(_), Some(_)) if crowd < 0 => {
                 crowd += 1;
                 Some(Step::DropCopy)
@@ -149,7 +149,7 @@ fn steps(view: &View<'_>, idle: impl Fn(&str) -> Duration) -> Vec<(String, Step)
         s.physical
             && !s.lost
             && s.restart.is_some()
-            && !view.out_of_room
+            && !view.out_of_space
             && view.own.iter().all(|own| own.name != s.name)
     };
     for slot in view.primary.iter().filter(others).filter(missing) {
@@ -253,7 +253,7 @@ impl PgDatabase {
             primary: &primary,
             ledger: &ledger.slots,
             replay,
-            out_of_room: duty.out_of_room,
+            out_of_space: duty.out_of_space,
             places: places(table, &own, &wanted),
         };
         let now = super::awake();
@@ -430,8 +430,8 @@ mod tests {
 
     fn view<'a>(own: &'a [SlotEntry], primary: &'a [SlotEntry]) -> View<'a> {
         const NONE: &BTreeMap<String, Origin> = &BTreeMap::new();
-        let (replay, out_of_room) = (Lsn(50 * MIB), false);
-        View { own, primary, ledger: NONE, replay, out_of_room, places: 9 }
+        let (replay, out_of_space) = (Lsn(50 * MIB), false);
+        View { own, primary, ledger: NONE, replay, out_of_space, places: 9 }
     }
 
     fn look(view: View<'_>, ours: &[(&str, Origin)], idle: Duration) -> Vec<Step> {
@@ -445,7 +445,7 @@ mod tests {
     }
 
     fn full<'a>(own: &'a [SlotEntry], primary: &'a [SlotEntry]) -> View<'a> {
-        View { out_of_room: true, ..view(own, primary) }
+        View { out_of_space: true, ..view(own, primary) }
     }
 
     #[test]
@@ -473,8 +473,8 @@ mod tests {
     #[test]
     fn what_somebody_has_made_on_a_standby_is_left_alone() {
         let (old, new) = ([physical("tool", 10)], [physical("tool", 30)]);
-        for out_of_room in [false, true] {
-            let view = || View { out_of_room, ..view(&old, &new) };
+        for out_of_space in [false, true] {
+            let view = || View { out_of_space, ..view(&old, &new) };
             assert_eq!(look(view(), &[], IDLE - Duration::from_secs(1)), []);
             // As from a time when this member was the primary, and nobody wrote that down.
             assert_eq!(look(view(), &[], IDLE), [Step::TellDouble]);

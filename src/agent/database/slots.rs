@@ -25,17 +25,17 @@ const RELEASE: Duration = Duration::from_secs(1);
 fn step_for_archive(
     slot: Option<&Slot>,
     wanted: Wanted,
-    out_of_room: bool,
+    out_of_space: bool,
     end: Option<Lsn>,
 ) -> Step {
     match (slot, wanted) {
         (Some(_), Wanted::Nothing) => Step::Drop,
-        (Some(_), _) if out_of_room => Step::Drop,
+        (Some(_), _) if out_of_space => Step::Drop,
         (Some(slot), Wanted::From(_)) if slot.wal_status.as_deref() == Some("lost") => Step::Remake,
         (Some(slot), Wanted::From(from)) => {
             target(slot, end, Some(&from)).map_or(Step::Leave, Step::Advance)
         }
-        (None, Wanted::From(_)) if !out_of_room => Step::Make,
+        (None, Wanted::From(_)) if !out_of_space => Step::Make,
         // Also where it is not known yet what is owed: this slot may keep the only copy.
         _ => Step::Leave,
     }
@@ -121,7 +121,7 @@ impl PgDatabase {
             self.read_note().await;
         }
         let wanted = lock(&self.memory).archive.wanted(end.unwrap_or_default());
-        match step_for_archive(slot, wanted, duty.out_of_room, end) {
+        match step_for_archive(slot, wanted, duty.out_of_space, end) {
             Step::Drop => {
                 session.drop_slot(ARCHIVE).await?;
                 if wanted != Wanted::Nothing && replay.is_some() {
@@ -198,9 +198,9 @@ mod tests {
             (None, Wanted::Unknown, false, Step::Leave),
             (None, Wanted::Nothing, false, Step::Leave),
         ];
-        for (slot, wanted, out_of_room, expected) in table {
-            let done = step_for_archive(slot, wanted, out_of_room, end);
-            assert_eq!(done, expected, "{slot:?} {wanted:?} {out_of_room}");
+        for (slot, wanted, out_of_space, expected) in table {
+            let done = step_for_archive(slot, wanted, out_of_space, end);
+            assert_eq!(done, expected, "{slot:?} {wanted:?} {out_of_space}");
         }
     }
 }

@@ -27,7 +27,7 @@ const STARTERS_EVERY: Duration = Duration::from_secs(60);
 /// How much of each log is read.
 const LOG_BYTES_MAX: u64 = 64 << 10;
 /// What the C library and PostgreSQL say where there is no room.
-const NO_ROOM: &[&[u8]] = &[b"No space left on device", b"Disk quota exceeded"];
+const NO_SPACE: &[&[u8]] = &[b"No space left on device", b"Disk quota exceeded"];
 
 /// How long each log was.
 pub(super) type LogMarks = BTreeMap<PathBuf, u64>;
@@ -200,10 +200,10 @@ impl PgDatabase {
         Ok(())
     }
 
-    pub(super) async fn said_no_room(&self) -> Result<bool> {
+    pub(super) async fn said_no_space(&self) -> Result<bool> {
         let dir = self.settings.layout.log_dir.clone();
         let marks = lock(&self.memory).log_marks.clone();
-        blocking(move || said_no_room(&dir, &marks)).await
+        blocking(move || said_no_space(&dir, &marks)).await
     }
 }
 
@@ -232,12 +232,12 @@ fn log_sizes(dir: &Path) -> LogMarks {
 }
 
 /// Whether the want of room is in what the logs have grown by since `marks`.
-fn said_no_room(dir: &Path, marks: &LogMarks) -> bool {
+fn said_no_space(dir: &Path, marks: &LogMarks) -> bool {
     log_sizes(dir).into_iter().any(|(path, now)| {
         let before = marks.get(&path).copied().unwrap_or(0);
         // Also one that was cut off and begun anew.
         let from = if now < before { 0 } else { before };
-        now > from && appended(&path, from, now).is_ok_and(|text| speaks_of_room(&text))
+        now > from && appended(&path, from, now).is_ok_and(|text| speaks_of_space(&text))
     })
 }
 
@@ -300,8 +300,8 @@ fn part(path: &Path, from: u64) -> std::io::Result<Vec<u8>> {
     Ok(text)
 }
 
-fn speaks_of_room(text: &[u8]) -> bool {
-    NO_ROOM.iter().any(|words| text.windows(words.len()).any(|w| w == *words))
+fn speaks_of_space(text: &[u8]) -> bool {
+    NO_SPACE.iter().any(|words| text.windows(words.len()).any(|w| w == *words))
 }
 
 #[cfg(test)]
@@ -318,17 +318,17 @@ mod tests {
             file.write_all(text.as_bytes()).unwrap();
         };
         say("PANIC: could not write: No space left on device\n");
-        assert!(said_no_room(dir.path(), &LogMarks::new()));
+        assert!(said_no_space(dir.path(), &LogMarks::new()));
         let marks = log_sizes(dir.path());
-        assert!(!said_no_room(dir.path(), &marks));
+        assert!(!said_no_space(dir.path(), &marks));
         say("LOG: starting PostgreSQL\n");
-        assert!(!said_no_room(dir.path(), &marks));
+        assert!(!said_no_space(dir.path(), &marks));
         say(&"x".repeat(2 * LOG_BYTES_MAX as usize));
         say("FATAL: could not extend file: Disk quota exceeded\n");
-        assert!(said_no_room(dir.path(), &marks));
+        assert!(said_no_space(dir.path(), &marks));
         let other = dir.path().join("b.log");
         std::fs::write(other, "No space left on device").unwrap();
-        assert!(said_no_room(dir.path(), &log_sizes(Path::new("/nonexistent"))));
+        assert!(said_no_space(dir.path(), &log_sizes(Path::new("/nonexistent"))));
     }
 
     fn files_of(path: &Path) -> std::fs::File {

@@ -147,7 +147,7 @@ fn step(
     // only: nothing is dropped for that.
     let away = other.silent.max(useless);
     let away = away >= Duration::from_millis(duty.spec.slot_ttl_ms)
-        || (duty.out_of_room && away > SILENT_MAX);
+        || (duty.out_of_space && away > SILENT_MAX);
     if away && idle >= IDLE_MIN {
         Step::Drop
     } else if slot.wal_status.as_deref() == Some("lost") {
@@ -335,7 +335,7 @@ mod tests {
             (Some(&holds), true, 60, false, 60, Step::Drop),
             (Some(&foreign), true, 60, true, 60, Step::Leave),
         ];
-        for (slot, heard, silent, out_of_room, idle, expected) in table {
+        for (slot, heard, silent, out_of_space, idle, expected) in table {
             let other = Other {
                 member: MemberName::new("b").unwrap(),
                 position: None,
@@ -350,10 +350,10 @@ mod tests {
                 spec,
                 revision: 1,
                 active: false,
-                out_of_room,
+                out_of_space,
             };
             let done = step(slot, &other, &duty, Duration::from_secs(idle), Duration::ZERO, None);
-            assert_eq!(done, expected, "{slot:?} {heard} {silent} {out_of_room} {idle}");
+            assert_eq!(done, expected, "{slot:?} {heard} {silent} {out_of_space} {idle}");
         }
     }
 
@@ -367,7 +367,7 @@ mod tests {
             silent: Duration::ZERO,
             preloaded: Vec::new(),
         };
-        for (useless, out_of_room, expected) in [
+        for (useless, out_of_space, expected) in [
             (59, false, Step::Leave),
             (60, false, Step::Drop),
             (30, true, Step::Leave),
@@ -379,11 +379,11 @@ mod tests {
                 spec: spec.clone(),
                 revision: 1,
                 active: false,
-                out_of_room,
+                out_of_space,
             };
             let since = Duration::from_secs(useless);
             let done = step(Some(&slot()), &other, &duty, since, since, None);
-            assert_eq!(done, expected, "{useless} {out_of_room}");
+            assert_eq!(done, expected, "{useless} {out_of_space}");
         }
     }
 

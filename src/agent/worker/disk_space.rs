@@ -1,7 +1,7 @@
 //! No room on a disk: what it holds back.
 
 use super::{SLOW, Worker};
-use crate::agent::driver::{CopyRoom, Database, Error};
+use crate::agent::driver::{CopySpace, Database, Error};
 use crate::clock::Clock;
 use crate::domain::alarm::{Alarm, AlarmCode, NoticeCode};
 use crate::domain::desired::FollowDuty;
@@ -15,7 +15,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     /// A rewind that runs out of room leaves a directory that only a copy can replace.
     pub(super) fn disk_space_for_rewind(&self) -> Result<(), Error> {
         let disks = self.shared.lock().disks;
-        if disks.have_room_for_rewind() {
+        if disks.have_space_for_rewind() {
             return Ok(());
         }
         let critical = |space: &Space| space.level() == Level::Critical;
@@ -36,9 +36,9 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
 
     /// Before anything of the old data is touched.
     pub(super) async fn disk_space_for_copy(&self, duty: &FollowDuty) -> Result<(), Error> {
-        let work = self.shared.database.room_for_copy(duty);
+        let work = self.shared.database.space_for_copy(duty);
         // Never left: what it removes is told, and nothing is removed while something else is done.
-        let CopyRoom { needed_bytes, free_bytes, path, removed } =
+        let CopySpace { needed_bytes, free_bytes, path, removed } =
             self.bounded("looking for room for a copy", SLOW, work).await?;
         for path in removed {
             self.shared.notice(

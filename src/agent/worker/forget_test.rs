@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::fixture_test::{self, Surroundings, surround, unwatched};
 use super::*;
 use crate::agent::driver::{
-    Asked, Attached, CopyRoom, Emptiness, Position, Progress, Rewound, Seen, Started, Survey,
+    Asked, Attached, CopySpace, Emptiness, Position, Progress, Rewound, Seen, Started, Survey,
     Upkeep, UpkeepDuty,
 };
 use crate::agent::hooks::Role;
@@ -87,7 +87,7 @@ impl Database for Server {
     async fn seal(&self, _: Epoch, _: &ClusterSpec) -> Outcome<Position> {
         self.lock().sealed.clone()
     }
-    async fn said_no_room(&self) -> Outcome<bool> {
+    async fn said_no_space(&self) -> Outcome<bool> {
         Ok(self.lock().no_room)
     }
     unwatched!();
@@ -107,7 +107,7 @@ impl Database for Server {
         fn may_rewind(&FollowDuty) -> () { () }
         fn rewind(&FollowDuty, &ClusterSpec) -> Rewound { Rewound::Done }
         fn clone_from(&FollowDuty, &ClusterSpec, Progress) -> SystemId { SYSTEM }
-        fn room_for_copy(&FollowDuty) -> CopyRoom { CopyRoom::default() }
+        fn space_for_copy(&FollowDuty) -> CopySpace { CopySpace::default() }
         fn survey() -> Survey { roomy() }
         fn primary_position(&FollowDuty) -> (Epoch, Lsn) { (Epoch(2), Lsn(200)) }
         fn observe() -> Seen { Seen::Starting }

@@ -3,7 +3,7 @@ use std::sync::{Mutex, PoisonError};
 
 use super::*;
 use crate::agent::driver::{
-    Asked, Attached, CopyRoom, Emptiness, Position, Progress, Rewound, RunState, Seen, StartMode,
+    Asked, Attached, CopySpace, Emptiness, Position, Progress, Rewound, RunState, Seen, StartMode,
     Started, Survey, Upkeep, UpkeepDuty,
 };
 use crate::agent::poll::Known;
@@ -136,13 +136,13 @@ impl Database for Hangs {
     async fn clone_from(&self, _: &FollowDuty, _: &ClusterSpec, _: Progress) -> Outcome<SystemId> {
         no()
     }
-    async fn room_for_copy(&self, _: &FollowDuty) -> Outcome<CopyRoom> {
+    async fn space_for_copy(&self, _: &FollowDuty) -> Outcome<CopySpace> {
         no()
     }
     async fn survey(&self) -> Outcome<Survey> {
         no()
     }
-    async fn said_no_room(&self) -> Outcome<bool> {
+    async fn said_no_space(&self) -> Outcome<bool> {
         Ok(false)
     }
     async fn primary_position(&self, _: &FollowDuty) -> Outcome<(Epoch, Lsn)> {

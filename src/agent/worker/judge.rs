@@ -77,7 +77,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         }
         self.shared.problem(CONCERN, Some(bounded(&format!("PostgreSQL has ended: {text}"))));
 
-        let said = self.bounded("reading PostgreSQL's log", QUICK, database.said_no_room()).await;
+        let said = self.bounded("reading PostgreSQL's log", QUICK, database.said_no_space()).await;
         let said = said.unwrap_or_else(|error| {
             warn!(member = %self.shared.member.name, %error, "why PostgreSQL ended is not known");
             false
@@ -86,7 +86,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         let now = self.shared.clock.now();
         let full = {
             let mut inner = self.shared.lock();
-            inner.no_room_said = said;
+            inner.no_space_said = said;
             inner.disks.level() == Level::Critical
         };
         if said || full {

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::*;
 use crate::agent::driver::{
-    Asked, Attached, CopyRoom, Emptiness, Position, Progress, Rewound, RunState, Seen, StartMode,
+    Asked, Attached, CopySpace, Emptiness, Position, Progress, Rewound, RunState, Seen, StartMode,
     Started, Survey, Tree, Upkeep, UpkeepDuty,
 };
 use crate::agent::poll::{Known, Snapshot};
@@ -113,9 +113,9 @@ impl Database for Disks {
         fn open_writes(Epoch, &SyncConfig, &ClusterSpec) -> ();
         fn hand_over(&MemberName, &Asked) -> ();
         fn clone_from(&FollowDuty, &ClusterSpec, Progress) -> SystemId;
-        fn room_for_copy(&FollowDuty) -> CopyRoom;
+        fn space_for_copy(&FollowDuty) -> CopySpace;
         fn survey() -> Survey;
-        fn said_no_room() -> bool;
+        fn said_no_space() -> bool;
         fn primary_position(&FollowDuty) -> (Epoch, Lsn);
         fn observe() -> Seen;
         fn maintain(&UpkeepDuty) -> Upkeep;

@@ -91,7 +91,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             spec: state.spec.clone(),
             revision,
             active: primary && state.active_primary() == Some(&self.shared.member.name),
-            out_of_room: self.shared.lock().disks.level() == Level::Critical,
+            out_of_space: self.shared.lock().disks.level() == Level::Critical,
         };
         let database = self.shared.database.clone();
         if primary {

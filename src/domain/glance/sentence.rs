@@ -126,7 +126,7 @@ fn next_step(p: &Patient<'_>, tenure: &Tenure, findings: &[Finding]) -> String {
             finding,
             Finding::AwaitingCandidates { .. }
                 | Finding::AwaitingPeers { .. }
-                | Finding::AwaitingRoom { .. }
+                | Finding::AwaitingSpace { .. }
                 | Finding::BelowFloor { .. }
                 | Finding::CrashBound { .. }
                 | Finding::Paused { .. }

@@ -142,7 +142,7 @@ impl Pass<'_> {
             return Ok(Choice { accepted: Some(op.id), uncounted, ..choice });
         }
         let everybody = self.evidence();
-        let roomy = everybody.iter().filter(|s| self.has_room(&s.member));
+        let roomy = everybody.iter().filter(|s| self.has_space(&s.member));
         let all: Vec<Sealed> = roomy.cloned().collect();
         let op = self.state.operation.as_ref();
         let wish = candidate::wish(self.state, self.wall);
@@ -198,9 +198,9 @@ impl Pass<'_> {
         {
             return Ok(choice);
         }
-        let with_room = self.with_those_without_room(&everybody);
-        if with_room.len() > all.len() && pick(&with_room, Proof::Quorum).is_ok() {
-            return Err(Box::new(self.awaiting_room()));
+        let with_space = self.with_those_without_space(&everybody);
+        if with_space.len() > all.len() && pick(&with_space, Proof::Quorum).is_ok() {
+            return Err(Box::new(self.awaiting_space()));
         }
         let sealed = all.iter().map(|s| s.member.clone()).collect();
         Err(Box::new(Finding::AwaitingCandidates { refusal, sealed }))
@@ -243,7 +243,7 @@ impl Pass<'_> {
             let sealed = self.sealed(name).filter(|_| !view.counts)?;
             let known = candidate::evidence_problem(self.state, sealed).is_none();
             let knows = report.about.level >= Level::SECOND;
-            (known && knows).then(|| Sealed { no_room: !self.has_room(name), ..sealed.clone() })
+            (known && knows).then(|| Sealed { no_room: !self.has_space(name), ..sealed.clone() })
         };
         let may_lead = self.state.members.iter().filter(|(_, m)| m.may_lead());
         may_lead.filter_map(|(name, _)| of(name)).collect()
@@ -271,7 +271,7 @@ impl Pass<'_> {
                 let known = candidate::evidence_problem(self.state, sealed).is_none();
                 let fit = view.counts && same_life && known;
                 (fit && sealed.member == *name)
-                    .then(|| Sealed { no_room: !self.has_room(name), ..sealed.clone() })
+                    .then(|| Sealed { no_room: !self.has_space(name), ..sealed.clone() })
             })
             .collect()
     }

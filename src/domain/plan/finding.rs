@@ -52,7 +52,7 @@ pub enum Finding {
     /// Too few synchronous standbys stream: commits wait.
     CommitsWait { config: SyncConfig, streaming: usize },
     /// Members that could take over have no room on their disks.
-    AwaitingRoom { members: Vec<MemberName> },
+    AwaitingSpace { members: Vec<MemberName> },
     /// Too few members may confirm commits: the next epoch would begin below the floor.
     BelowFloor { config: SyncConfig, floor: u32 },
     /// A switchover waits for the primary to stop.
@@ -111,7 +111,7 @@ impl Finding {
             Finding::Granting { .. } => rule!("takeover.grant"),
             Finding::ChangingSync { .. } => rule!("sync.joint-change"),
             Finding::CommitsWait { .. } => rule!("sync.write-quorum"),
-            Finding::AwaitingRoom { .. } => rule!("takeover.room"),
+            Finding::AwaitingSpace { .. } => rule!("takeover.room"),
             Finding::BelowFloor { .. } => rule!("sync.floor"),
             Finding::SwitchingOver { .. } => rule!("switchover"),
             Finding::Paused { .. } => rule!("cluster.paused"),
@@ -282,7 +282,7 @@ impl fmt::Display for Finding {
                 "commits wait: {config} needs {} and {streaming} of its members stream",
                 config.w
             ),
-            Finding::AwaitingRoom { members } => write!(
+            Finding::AwaitingSpace { members } => write!(
                 f,
                 "these members are not promoted, since their disks are full: {}; make room there",
                 MemberName::list(members)

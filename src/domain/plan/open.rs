@@ -164,7 +164,7 @@ impl Pass<'_> {
                 findings.push(match self.likely_refusal_of(&self.likely(false)) {
                     Some(_) => Finding::TakeoverWouldFail { refusal },
                     // Only room is missing.
-                    None => self.awaiting_room(),
+                    None => self.awaiting_space(),
                 });
                 Some(None)
             }
@@ -210,7 +210,7 @@ impl Pass<'_> {
             .filter_map(|(name, _)| {
                 let report = &self.fresh(name)?.report;
                 let Condition::Standby(view) = &report.condition else { return None };
-                let fit = view.counts && (!room || self.has_room(name));
+                let fit = view.counts && (!room || self.has_space(name));
                 fit.then(|| Sealed {
                     member: name.clone(),
                     guard: report.guard.clone().unwrap_or_else(|| tenure_guard(self.state)),
@@ -227,7 +227,7 @@ impl Pass<'_> {
                         _ => view.held.min(self.state.epoch),
                     },
                     lineage: self.state.lineage.clone(),
-                    no_room: !self.has_room(name),
+                    no_room: !self.has_space(name),
                 })
             })
             .collect()

@@ -129,7 +129,7 @@ pub enum OperationProblem {
     Unproven(MemberName),
     /// The target's disk is full.
     #[error("the disk of {0} is as good as full")]
-    NoRoom(MemberName),
+    NoSpace(MemberName),
     /// The target lets no client in.
     #[error("{0} lets no client in: see its alarm new-connection in `hactl status`")]
     Barred(MemberName),
@@ -211,7 +211,7 @@ impl OperationProblem {
             OperationProblem::Silent(_) => rule!("switchover.target-reports"),
             OperationProblem::NotStreaming(_) => rule!("switchover.target-streams"),
             OperationProblem::Unproven(_) => rule!("switchover.target-proven"),
-            OperationProblem::NoRoom(_) => rule!("switchover.target-room"),
+            OperationProblem::NoSpace(_) => rule!("switchover.target-room"),
             OperationProblem::Barred(_) => rule!("switchover.target-sessions"),
             OperationProblem::OlderNodes => rule!("operation.version"),
             OperationProblem::Outdated(_) => rule!("switchover.target-version"),
@@ -369,7 +369,7 @@ pub(super) fn target_problems(
         _ => {}
     }
     if own.report.disks.level() == Level::Critical {
-        problems.push(OperationProblem::NoRoom(target.clone()));
+        problems.push(OperationProblem::NoSpace(target.clone()));
     }
     if is_outdated(observed, target) {
         problems.push(OperationProblem::Outdated(target.clone()));

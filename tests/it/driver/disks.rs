@@ -90,7 +90,7 @@ async fn a_copy_stays_on_the_disks_where_the_data_is() {
     // Each copy has its own directories there, and the old ones go with the old data.
     fs::write(a.settings.layout.pgdata.join("server.key"), "of a").unwrap();
     for round in 0..2 {
-        let room = b.db.room_for_copy(&duty).await.unwrap();
+        let room = b.db.space_for_copy(&duty).await.unwrap();
         assert!(room.free_bytes >= room.needed_bytes, "{room:?}");
         b.copy(&duty).await;
         b.streams(2).await;

@@ -37,7 +37,7 @@ async fn a_full_disk_is_survived() {
     // leaves nothing.
     disk.fill_to(20 << 20);
     assert_eq!(level(&b).await, Level::Critical);
-    let room = b.db.room_for_copy(&duty).await.unwrap();
+    let room = b.db.space_for_copy(&duty).await.unwrap();
     assert!(room.needed_bytes > 80 << 20, "the data and what stays free: {room:?}");
     assert!(room.free_bytes < room.needed_bytes && room.removed.is_empty(), "{room:?}");
     let free = disk.free();
@@ -62,11 +62,11 @@ async fn a_full_disk_is_survived() {
     .await;
     assert_eq!((aside[0].bytes >> 20, aside[1].bytes >> 20), (50, 100));
     assert_eq!((aside[0].reason.as_str(), aside[0].at_unix_ms), ("diverged", 1_577_836_800_000));
-    let room = b.db.room_for_copy(&duty).await.unwrap();
+    let room = b.db.space_for_copy(&duty).await.unwrap();
     assert_eq!(room.removed, [aside[0].path.clone()], "{room:?}");
     assert_eq!(b.db.survey().await.unwrap().aside.len(), 1);
     disk.empty();
-    let room = b.db.room_for_copy(&duty).await.unwrap();
+    let room = b.db.space_for_copy(&duty).await.unwrap();
     assert!(room.free_bytes >= room.needed_bytes && room.removed.is_empty(), "{room:?}");
     b.copy(&duty).await;
     b.streams(2).await;
@@ -88,13 +88,13 @@ async fn a_full_disk_is_survived() {
     assert_eq!(level(&b).await, Level::Critical);
 
     // PostgreSQL says it itself.
-    assert!(!b.db.said_no_room().await.unwrap());
+    assert!(!b.db.said_no_space().await.unwrap());
     let mut log = std::fs::read_dir(&layout.log_dir).unwrap().map(|e| e.unwrap().path());
     let log = log.find(|p| p.extension().is_some_and(|e| e == "log")).unwrap();
     disk.empty();
     let mut file = std::fs::File::options().append(true).open(log).unwrap();
     std::io::Write::write_all(&mut file, b"PANIC: No space left on device\n").unwrap();
-    assert!(b.db.said_no_room().await.unwrap());
+    assert!(b.db.said_no_space().await.unwrap());
     b.db.stop().await.unwrap();
     b.prove().await;
 }

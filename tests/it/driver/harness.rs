@@ -378,7 +378,7 @@ pub fn upkeep_duty_for(others: &[(&str, bool, u64)]) -> UpkeepDuty {
         spec: spec(),
         revision: 1,
         active: false,
-        out_of_room: false,
+        out_of_space: false,
     }
 }
 

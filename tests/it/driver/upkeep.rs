@@ -68,7 +68,7 @@ async fn slots_are_kept_for_members_that_come_back() {
     assert!(slot(&a, "quorate_b").await.is_some());
 
     // Away for too long, or for a while without room.
-    let no_room = UpkeepDuty { out_of_room: true, ..upkeep_duty_for(&[("b", true, 31)]) };
+    let no_room = UpkeepDuty { out_of_space: true, ..upkeep_duty_for(&[("b", true, 31)]) };
     for gone in [upkeep_duty_for(&[("b", true, AWAY)]), no_room] {
         assert!(codes(&look(&a, &gone).await).is_empty(), "it may only connect anew");
         let notices = eventually("it is dropped", || async {

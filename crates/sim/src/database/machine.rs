@@ -85,7 +85,7 @@ pub(super) struct Inner {
     /// Work that PostgreSQL has done, for whoever looks at its processes.
     pub work: u64,
     /// Whether it ended for want of room since it was started last.
-    pub said_no_room: bool,
+    pub said_no_space: bool,
     pub tree: watch::Sender<TreeNews>,
     /// The timeline on which it takes writes, where it does.
     writes: Option<u64>,
@@ -129,7 +129,7 @@ impl Machine {
             armed: None,
             on: true,
             work: 0,
-            said_no_room: false,
+            said_no_space: false,
             tree: watch::Sender::new(TreeNews::Empty),
             writes: None,
             is_promoted: false,
@@ -310,7 +310,7 @@ impl Machine {
                 }
             }
             Event::Ended { how } => {
-                inner.said_no_room |= how.contains("No space left");
+                inner.said_no_space |= how.contains("No space left");
                 self.note(None, Class::Member, format!("PostgreSQL ends: {how}"));
                 inner.tree.send_replace(TreeNews::Ended { how });
             }

@@ -44,7 +44,7 @@ use quorate_world::schedule::{self, Node, Topology};
 
 use crate::agent::Member;
 use crate::agent::driver::{
-    Asked, Attached, CopyRoom, Database, Emptiness, Error, Examined, Position, Progress, Rewound,
+    Asked, Attached, CopySpace, Database, Emptiness, Error, Examined, Position, Progress, Rewound,
     RunState, Seen, StartMode, Started, Survey, Tree, Unready, Upkeep, UpkeepDuty,
 };
 use crate::agent::steps::following::Following;
@@ -328,16 +328,16 @@ impl Database for SimDatabase {
         self.clone_from(duty, progress).await
     }
 
-    async fn room_for_copy(&self, _duty: &FollowDuty) -> Result<CopyRoom> {
-        self.room_for_copy().await
+    async fn space_for_copy(&self, _duty: &FollowDuty) -> Result<CopySpace> {
+        self.space_for_copy().await
     }
 
     async fn survey(&self) -> Result<Survey> {
         self.survey().await
     }
 
-    async fn said_no_room(&self) -> Result<bool> {
-        Ok(self.machine.lock().said_no_room)
+    async fn said_no_space(&self) -> Result<bool> {
+        Ok(self.machine.lock().said_no_space)
     }
 
     async fn primary_position(&self, duty: &FollowDuty) -> Result<(Epoch, Lsn)> {

@@ -182,7 +182,7 @@ impl SimDatabase {
                 bytes[8..].copy_from_slice(&b.to_le_bytes());
                 bytes
             }));
-            inner.said_no_room = false;
+            inner.said_no_space = false;
             inner.files.ran = true;
             let started = inner.host.start(now, id.clone(), started_us);
             if started.is_ok() {

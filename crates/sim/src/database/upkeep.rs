@@ -6,7 +6,7 @@ use quorate_world::pg::{Refused, Server};
 
 use super::SimDatabase;
 use super::server::Session;
-use crate::agent::driver::{CopyRoom, Error, Survey, Upkeep, UpkeepDuty};
+use crate::agent::driver::{CopySpace, Error, Survey, Upkeep, UpkeepDuty};
 use crate::agent::steps::Server as _;
 use crate::agent::steps::slots::{self, Slots, Watch};
 use crate::domain::alarm::NoticeCode;
@@ -115,9 +115,9 @@ impl SimDatabase {
         Ok(Survey { disks, data_path, wal_path, aside, ..Survey::default() })
     }
 
-    pub(super) async fn room_for_copy(&self) -> Result<CopyRoom, Error> {
+    pub(super) async fn space_for_copy(&self) -> Result<CopySpace, Error> {
         self.machine.lag((500, 5_000)).await;
-        Ok(CopyRoom {
+        Ok(CopySpace {
             needed_bytes: 1 << 30,
             free_bytes: self.free_bytes(),
             path: "/data".to_owned(),

@@ -115,7 +115,7 @@ impl Disk {
     /// What the server says when it writes, where that does not work.
     pub(super) fn refuses(&self) -> Option<&'static str> {
         match (self.full, self.fails) {
-            (true, _) => Some(NO_ROOM),
+            (true, _) => Some(NO_SPACE),
             (false, true) => Some("could not fsync file: Input/output error"),
             (false, false) => None,
         }
@@ -123,7 +123,7 @@ impl Disk {
 }
 
 /// What is said where there is no room.
-pub const NO_ROOM: &str = "could not write to file: No space left on device";
+pub const NO_SPACE: &str = "could not write to file: No space left on device";
 
 /// What of a server was stopped with SIGSTOP.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -36,9 +36,9 @@ fn crashed(list: &str, w: u32, disk_is_full: bool) -> (Bench, Leader) {
 }
 
 #[track_caller]
-fn awaits_room(plan: &Plan, who: &str) {
+fn awaits_space(plan: &Plan, who: &str) {
     let found = plan.findings.iter().find_map(|f| match f {
-        Finding::AwaitingRoom { members } => Some(members.clone()),
+        Finding::AwaitingSpace { members } => Some(members.clone()),
         _ => None,
     });
     let wanted: Vec<_> = who.split_whitespace().map(m).collect();
@@ -66,7 +66,7 @@ fn the_quorum_is_computed_anew_without_a_full_member() {
     let (mut bench, mut leader) = crashed("a b c", 1, true);
     leader.hears("b", full(sealed_report(&sealed("b", 3, 2, 900))));
     leader.hears("c", sealed_report(&sealed("c", 3, 2, 500)));
-    awaits_room(&leader.plan(&bench), "a b");
+    awaits_space(&leader.plan(&bench), "a b");
     // A bit of room is enough.
     leader.hears("b", with_mib(sealed_report(&sealed("b", 3, 2, 900)), 65));
     let Some(Change::Grant(grant)) = leader.plan(&bench).proposal else { panic!("no grant") };
@@ -91,10 +91,10 @@ fn a_full_old_primary_that_is_needed_is_waited_for() {
     leader.hears("b", sealed_report(&sealed("b", 3, 2, 400)));
     // PostgreSQL does not even start there.
     leader.hears("a", full(ended("a", 2, true)));
-    awaits_room(&leader.plan(&bench), "a");
+    awaits_space(&leader.plan(&bench), "a");
     // It starts, and is as full as before.
     leader.hears("a", full(sealed_report(&holder("a", 3, 2, 500, 2))));
-    awaits_room(&leader.plan(&bench), "a");
+    awaits_space(&leader.plan(&bench), "a");
     leader.hears("a", with_mib(sealed_report(&holder("a", 3, 2, 500, 2)), 2_000));
     let Some(Change::Grant(grant)) = leader.plan(&bench).proposal else { panic!("no grant") };
     assert_eq!(grant.member, m("a"));
@@ -118,7 +118,7 @@ fn nobody_is_promoted_where_all_are_full() {
                 };
                 leader.hears(name, full(if starts { sealed_report(&sealed) } else { down }));
             }
-            awaits_room(&leader.plan(&bench), "a b c");
+            awaits_space(&leader.plan(&bench), "a b c");
         }
         leader.hears("b", sealed_report(&sealed("b", 3, 2, 500)));
         leader.hears("c", sealed_report(&sealed("c", 3, 2, 500)));
@@ -135,7 +135,7 @@ fn a_silent_primary_keeps_its_epoch_where_nobody_has_room() {
     leader.hears("b", full(standby("b", 2, 500))).hears("c", full(standby("c", 2, 500)));
     let plan = leader.plan(&bench);
     assert!(rules(&plan).contains(&"takeover.lease-lost"));
-    awaits_room(&plan, "b c");
+    awaits_space(&plan, "b c");
     // Unknown is not full.
     leader.hears("b", standby("b", 2, 500)).hears("c", with_mib(standby("c", 2, 500), 70));
     let close = leader.plan(&bench).proposal;
@@ -176,7 +176,7 @@ fn a_full_member_is_no_target_of_a_switchover() {
         let target = target.map(m);
         switchover_check(bench.state(), &leader.observed, target.as_ref(), leader.now)
     };
-    assert_eq!(check(&leader, Some("b")), Err(vec![OperationProblem::NoRoom(m("b"))]));
+    assert_eq!(check(&leader, Some("b")), Err(vec![OperationProblem::NoSpace(m("b"))]));
     assert_eq!(check(&leader, None), Ok(m("c")), "another one is found");
     leader.hears("c", full(standby("c", 2, 500)));
     assert_eq!(check(&leader, None), Err(vec![OperationProblem::NoTarget]));
