@@ -183,7 +183,7 @@ mod tests {
         assert_eq!(from().await, Lsn(2 * MIB));
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_takeover_leaves_no_hole_and_a_deposed_primary_spoils_nothing() {
         let dir = tempfile::tempdir().unwrap();
         let [site, old, new, spool] = ["site", "old", "new", "spool"].map(|name| {
@@ -200,7 +200,11 @@ mod tests {
         first.ship(Lsn(18 * MIB + 500)).await.unwrap();
         assert_eq!(first.until(), Lsn(16 * MIB), "a slice is whole");
         let parts = sites.list("wal", "").await.unwrap();
-        assert_eq!(parts.len(), 1, "one piece takes the place of all: {parts:?}");
+        assert_eq!(parts.len(), 3, "whoever has listed them just now finds them: {parts:?}");
+        tokio::time::advance(ship::REPLACED).await;
+        first.ship(Lsn(16 * MIB + 64)).await.unwrap();
+        let parts = sites.list("wal", "").await.unwrap();
+        assert_eq!(parts.len(), 2, "one piece takes the place of all: {parts:?}");
         // Its successor has the same log up to 17.5 MiB, and goes on as epoch 4.
         let switch = 17 * MIB + MIB / 2;
         write(&new, 1, 1, 14 * MIB, switch);
@@ -335,9 +339,10 @@ mod tests {
         let (mut end, mut seen) = (3 * MIB + 1000, BTreeSet::new());
         for _ in 0..200 {
             end += 100;
+            tokio::time::advance(ship::REPLACED).await;
             shipper.ship(Lsn(end)).await.unwrap();
             let all = pieces(&sites, piece::LOG).await.unwrap();
-            assert!(all.len() < 12, "{all:?}");
+            assert!(all.len() < 20, "{all:?}");
             seen.extend(all);
         }
         // The large one at the beginning is not sent again and again.

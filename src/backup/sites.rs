@@ -491,12 +491,31 @@ impl Sites {
     /// # Errors
     /// A site still has one of them, or may have. The others have them no more.
     pub async fn remove(&self, names: &[String]) -> Result<(), Error> {
+        self.remove_where(names, |_| true).await
+    }
+
+    /// The same for objects whose place `by` has taken. A site that has missed that keeps them.
+    ///
+    /// # Errors
+    /// As with [`Sites::remove`].
+    pub async fn remove_replaced(&self, names: &[String], by: &str) -> Result<(), Error> {
+        let by = self.full(by);
+        self.remove_where(names, |site| !site.is_without(&by)).await
+    }
+
+    async fn remove_where(
+        &self,
+        names: &[String],
+        may: impl Fn(&Site) -> bool,
+    ) -> Result<(), Error> {
+        let may = &may;
         let names: &Vec<_> = &names.iter().map(|name| self.full(name)).collect();
         for site in self.sites.iter() {
             names.iter().for_each(|name| site.lacks_no_more(name));
         }
         let gone = self.ask_all(|site| async move {
             match self.rests(site) {
+                _ if !may(site) => Ok(()),
                 true => Err(Trouble::new(Cause::Lasting, Self::silent(site).why)),
                 false => site.remove(names).await,
             }
@@ -616,6 +635,12 @@ mod tests {
         assert!(matches!(both.catch_up().await, Err(Error::Taken { .. })));
         assert_eq!(alone[1].read("a/2").await.unwrap().unwrap(), "two");
         assert_eq!(both.health()[1].lacks, 0);
+        // Nor does it give up what it has for something that it has not got yet.
+        alone[0].create("a/3", "both".into()).await.unwrap();
+        both.compare(|name| name == "a/3").await.unwrap();
+        both.remove_replaced(&["a/2".to_owned()], "a/3").await.unwrap();
+        assert_eq!(alone[0].read("a/2").await.unwrap(), None);
+        assert!(alone[1].read("a/2").await.unwrap().is_some());
     }
 
     #[test]

@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
-use quorate_backup::base::Backups;
+use quorate_backup::base::{Backups, Summary};
 use quorate_backup::keep::{End, Member, Place};
 use quorate_backup::log::{Reach, now, timelines};
-use quorate_backup::restore::{self, Target, find};
+use quorate_backup::restore::{self, Target, choose, find};
 use quorate_backup::{Keys, Sites};
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
@@ -77,7 +77,7 @@ struct Course {
     reach: Reach,
     window: (WallMillis, WallMillis),
     base: Option<crate::domain::backup::Base>,
-    newest: String,
+    backups: Vec<Summary>,
 }
 
 /// Follows for as long as it is asked to.
@@ -323,15 +323,14 @@ impl Follower {
         let place = Place { seal: keys.seal(), sites, keys };
         let reach = place.reach().await.map_err(text)?.ok_or("the sites have no log yet")?;
         let backups = Backups::read(&place.sites, &place.seal).await.map_err(text)?.readable;
-        let (log, doubted) = (std::slice::from_ref(&reach), place.doubted().await);
-        let (choice, _) = find(&backups, log, &Target::Latest, &doubted).map_err(text)?;
-        let (window, newest) = (choice.window.times, choice.backup.id.clone());
+        let choice = choose(&backups, &reach, &Target::Latest).map_err(text)?;
+        let window = choice.window.times;
         let base = crate::domain::backup::Base {
             ended: choice.backup.ended,
             bytes: choice.backup.data_bytes,
         };
         let leader = owner.control_plane;
-        Ok(Some(Course { place, leader, reach, window, base: Some(base), newest }))
+        Ok(Some(Course { place, leader, reach, window, base: Some(base), backups }))
     }
 
     /// Whether the log at the sites goes on where this data ends.
@@ -343,9 +342,11 @@ impl Follower {
 
     /// Gets the newest backup.
     async fn fill(&self, course: &Course, user: &OsUser) -> Result<(), String> {
-        let (cluster, member, backup) = (&self.member.cluster, &self.member.name, &course.newest);
+        let (place, log) = (&course.place, std::slice::from_ref(&course.reach));
+        let found = find(&course.backups, log, &Target::Latest, &place.doubted().await);
+        let backup = &found.map_err(text)?.0.backup.id;
+        let (cluster, member) = (&self.member.cluster, &self.member.name);
         info!(cluster, member, backup, "is restored, to follow the other data centre");
-        let place = &course.place;
         refill(&self.own.data_dir, user, self.threads, place, backup).await.map_err(text)?;
         self.known.failures.store(0, Ordering::Relaxed);
         Ok(())

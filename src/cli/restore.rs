@@ -240,9 +240,23 @@ impl Chosen {
                 output::time(reach.until.0)
             ))?;
         }
+        if reach.is_cut && matches!(target, Target::Transaction(_) | Target::Name(_)) {
+            output::note(&format!(
+                "the log at the sites has a gap from {} on: the restore fails if its target does not lie before that",
+                reach.to
+            ))?;
+        }
         // Newer ones refer to what it has.
         let older: Vec<_> = backups.iter().filter(|b| b.id < choice.backup.id).cloned().collect();
         let instead = find(&older, std::slice::from_ref(reach), &target, &doubted).ok();
+        if let (Target::Name(_), Some((other, _))) = (&target, &instead) {
+            output::note(&format!(
+                "a restore point of before {} is not found from backup {}: for that add --backup {}",
+                output::time(choice.backup.ended.0),
+                choice.backup.id,
+                other.backup.id
+            ))?;
+        }
         Ok(Self {
             backup: choice.backup.clone(),
             reach: reach.clone(),

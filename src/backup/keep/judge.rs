@@ -86,8 +86,11 @@ impl Keeper {
         coverage.from = window.map(|window| window.times.0);
         // A primary knows better.
         coverage.until = coverage.until.max(window.map(|window| window.times.1));
-        coverage.base =
-            backups.newest().map(|base| Base { ended: base.ended, bytes: base.data_bytes });
+        let base = backups.newest().map(|base| Base { ended: base.ended, bytes: base.data_bytes });
+        if coverage.base != base {
+            coverage.base = base;
+            place.sites.doubt();
+        }
         coverage.verified = verdict.verified.as_ref().map(|(_, at)| *at);
         coverage.key_exported = Some(key_exported);
         let newest = newest.filter(|_| !verdict.anew);

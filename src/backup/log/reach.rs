@@ -102,7 +102,10 @@ impl Reach {
             for (from, run) in found.await?.into_iter().flat_map(|found| found.0) {
                 runs.add(from, run);
             }
-            if runs.0.is_empty() {
+            // Ancestors end where it begins: they add nothing to what lies behind a gap after that.
+            if runs.0.is_empty()
+                || runs.0.keys().filter(|from| **from > entry.start).count() >= most
+            {
                 break;
             }
             end = entry.start;
@@ -116,7 +119,8 @@ impl Reach {
                 Err(Error::Damaged { .. }) if is_cut => WallMillis(0),
                 Err(error) => return Err(error),
             };
-            let epochs = lineage.0.iter().filter(|entry| entry.epoch.timeline() <= last.timeline);
+            let ends_in = if is_cut { last.timeline } else { timeline };
+            let epochs = lineage.0.iter().filter(|entry| entry.epoch.timeline() <= ends_in);
             let lineage = Lineage(epochs.copied().collect());
             all.push(Self { lineage, from, to, until, is_cut });
         }

@@ -3,19 +3,20 @@
 //! The bytes below the flushed position are final, so they are read from the files while PostgreSQL goes on writing
 //! behind them. What a primary that was lost had not sent yet, its successor has, and sends first.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use quorate_domain::types::{Lsn, Timeline, WallMillis};
 use quorate_postgres::history::{self, History};
 use quorate_postgres::wal::{self, Segment};
 use tokio::task::spawn_blocking;
+use tokio::time::Instant;
 use tracing::{info, warn};
 
 use super::piece::{LOG, Piece, SLICE_BYTES, above, below, reaches};
@@ -27,6 +28,9 @@ use crate::{Error, Seal, Sites};
 const PAGE_BYTES: usize = 8192;
 /// From so many pieces of a slice on the small ones are made one. A quiet cluster sends one a second, for days.
 const PARTS_MAX: usize = if cfg!(test) { 4 } else { 64 };
+/// So long pieces stay after another has taken their place. A list is not made in one moment: one that saw neither would
+/// show a gap.
+pub(super) const REPLACED: Duration = Duration::from_secs(60);
 /// Before the log itself a piece has the time at which it was read.
 pub(super) const TIME_BYTES: usize = 8;
 
@@ -71,7 +75,16 @@ pub struct Shipper {
     until: Lsn,
     /// The pieces of the slice that is not whole yet.
     parts: Vec<Piece>,
+    replaced: VecDeque<Replaced>,
     gaps: Vec<Gap>,
+}
+
+/// Pieces that are needed no more.
+#[derive(Debug)]
+struct Replaced {
+    names: Vec<String>,
+    by: String,
+    at: Instant,
 }
 
 impl Shipper {
@@ -80,7 +93,17 @@ impl Shipper {
         getrandom::fill(&mut random).expect("the system has random numbers");
         let writer = format!("{:016x}", u64::from_be_bytes(random));
         let (gaps, parts, until) = (Vec::new(), Vec::new(), Lsn(0));
-        Self { sites, seal, source, timeline, writer, until, parts, gaps }
+        Self {
+            sites,
+            seal,
+            source,
+            timeline,
+            writer,
+            until,
+            parts,
+            replaced: VecDeque::new(),
+            gaps,
+        }
     }
 
     /// Finds out what the sites have, and sends what they lack of the timelines before, and the history. `timeline` is
@@ -177,15 +200,21 @@ impl Shipper {
         self.until = piece.to;
         let old = self.parts.extract_if(.., |part| piece.holds(part));
         let names: Vec<_> = old.filter(|part| *part != piece).map(|part| part.name()).collect();
+        if !names.is_empty() {
+            self.replaced.push_back(Replaced { names, by: piece.name(), at: Instant::now() });
+        }
         match flushed < end {
             true => self.parts.push(piece),
             false => self.parts.clear(),
         }
-        if !names.is_empty() {
+        while let Some(Replaced { names, by, at }) = self.replaced.front()
+            && at.elapsed() >= REPLACED
+        {
             // What stays behind costs room and nothing else.
-            if let Err(error) = self.sites.remove(&names).await {
+            if let Err(error) = self.sites.remove_replaced(names, by).await {
                 warn!(%error, "pieces of the log that are not needed any more stay");
             }
+            self.replaced.pop_front();
         }
         Ok(())
     }

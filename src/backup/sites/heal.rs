@@ -19,6 +19,11 @@ impl Sites {
         self.sites.iter().any(|site| site.lacking_count().1)
     }
 
+    /// Another process has written, and what a site has missed of that may be forgotten.
+    pub fn doubt(&self) {
+        self.sites.iter().for_each(Site::doubt);
+    }
+
     /// Compares what the sites have, and remembers what each lacks, for [`Sites::catch_up`]. Only names for which
     /// `wanted` is true: what one site has kept although it was removed must not come back. Names without `/` are
     /// each site's own.

@@ -144,6 +144,16 @@ impl Site {
         lock(&self.lacking).names.remove(name);
     }
 
+    /// Whether it is known to lack this object.
+    pub fn is_without(&self, name: &str) -> bool {
+        lock(&self.lacking).names.contains_key(name)
+    }
+
+    /// It may lack more than is known.
+    pub fn doubt(&self) {
+        lock(&self.lacking).more = true;
+    }
+
     /// What it lacks, with true where the content is another one.
     pub fn lacking(&self) -> Vec<(String, bool)> {
         lock(&self.lacking).names.iter().map(|(name, damaged)| (name.clone(), *damaged)).collect()
@@ -237,7 +247,7 @@ impl Site {
         let weight = match trouble.map(|trouble| trouble.cause) {
             None | Some(Cause::Missing | Cause::Short | Cause::Exists | Cause::Unsupported) => {
                 if std::mem::take(&mut *record).rests.is_some() {
-                    lock(&self.lacking).more = true;
+                    self.doubt();
                 }
                 self.answers.fetch_add(1, Ordering::Relaxed);
                 return;

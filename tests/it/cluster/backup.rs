@@ -290,15 +290,15 @@ async fn a_site_that_is_away_costs_no_more_log_than_the_operator_allows() {
     assert!(refused.code == 1 && refused.stderr.contains("may lie in it"), "{refused:?}");
 }
 
-/// Names of the objects of a site, in the folders of backups.
-fn objects(dir: &Path, below: &Path) -> BTreeSet<PathBuf> {
-    let of = |name: PathBuf| match dir.join(&name).is_dir() {
-        true => objects(dir, &name),
+/// Names of the objects of a site, in folders of this kind.
+fn objects(site: &Path, below: &Path, kind: &str) -> BTreeSet<PathBuf> {
+    let of = |name: PathBuf| match site.join(&name).is_dir() {
+        true => objects(site, &name, kind),
         false => [name].into(),
     };
-    let entries = std::fs::read_dir(dir.join(below)).into_iter().flatten().flatten();
+    let entries = std::fs::read_dir(site.join(below)).into_iter().flatten().flatten();
     let mut all: BTreeSet<_> = entries.flat_map(|e| of(below.join(e.file_name()))).collect();
-    all.retain(|name| name.iter().any(|part| part == "pack" || part == "backup"));
+    all.retain(|name| name.iter().any(|part| part == kind));
     all
 }
 
@@ -320,17 +320,22 @@ async fn a_site_that_was_away_serves_alone_and_an_older_backup_for_a_damaged_one
     take_one(cluster).await;
     restored::is_sent(cluster).await;
     std::fs::rename(&away, &south).expect("rename");
-    let objects = |site| objects(site, Path::new(""));
-    let first = objects(&north);
-    until("it has got it", 2 * HEAL, || async { (objects(&south) == first).then_some(()) }).await;
+    let objects = |site, kind| objects(site, Path::new(""), kind);
+    let has_all = || async {
+        let has = |kind| objects(&north, kind).is_subset(&objects(&south, kind));
+        ["wal", "pack", "backup"].into_iter().all(has).then_some(())
+    };
+    until("it has got it", 2 * HEAL, has_all).await;
+    let first = objects(&south, "pack");
     conn.must("INSERT INTO q_rows (id) VALUES (2)").await;
     take_one(cluster).await;
     conn.must("INSERT INTO q_rows (id) VALUES (3)").await;
     restored::is_sent(cluster).await;
+    until("both have everything", HEAL, has_all).await;
 
     eprintln!("-- the other is lost, and so are the packs of the newest backup");
     std::fs::rename(&north, &away).expect("rename");
-    for new in objects(&south).difference(&first).filter(|name| name.iter().any(|p| p == "pack")) {
+    for new in objects(&south, "pack").difference(&first) {
         std::fs::remove_file(south.join(new)).expect("a pack");
     }
     let into = dir.path().join("restored");
