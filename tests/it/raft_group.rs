@@ -427,6 +427,10 @@ fn a_lost_controller_is_replaced_under_a_new_id() {
         let handle = group.nodes[&leader].clone();
         assert!(group.nodes[&other].group().is_none(), "only a leader takes steps");
         let before = take_step(&handle, Step::RemoveVoter(3), Peer::default()).await;
+        let follower = &group.nodes[&other];
+        let asked =
+            follower.change_nodes(Step::RemoveVoter(leader), Peer::default(), before, SHORT);
+        assert!(matches!(asked.await, Err(MembershipError::NotLeader { .. })));
         let late = handle.change_nodes(Step::RemoveVoter(other), Peer::default(), before, SHORT);
         assert_eq!(late.await, Err(MembershipError::InProgress), "the membership has moved on");
 

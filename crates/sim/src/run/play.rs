@@ -49,6 +49,8 @@ pub struct Played {
 
 /// How often members are asked in the heal phase, in milliseconds.
 const ASK_MS: u64 = 500;
+/// Longer than a controller that is to be added is waited for.
+const CHANGE_MS: u64 = 120_000;
 /// How often somebody sees to it that a machine's sockets are there.
 const SOCKETS: Duration = Duration::from_millis(20);
 /// Most writes of a violation that are told about.
@@ -201,7 +203,7 @@ impl Run {
         }
         if writes {
             self.sim.observer().seen().judge.end(micros(), &finals);
-            return ControlFlow::Continue(());
+            return if asked { self.end_change() } else { ControlFlow::Continue(()) };
         }
         let Some(finals) = self.ask() else { return ControlFlow::Break(()) };
         let say = |last: Final| match last.answer {
@@ -214,6 +216,21 @@ impl Run {
         let why = format!("no write is acknowledged; {}; the leader: {waits}", members.join("; "));
         self.sim.observer().seen().judge.unhealed(micros(), &why);
         ControlFlow::Continue(())
+    }
+
+    /// A change of the controllers that is under way ends as well, done or expired.
+    fn end_change(&mut self) -> Flow {
+        let deadline = millis() + CHANGE_MS;
+        loop {
+            let change = self.sim.observer().seen().newest.state.nodes.change.clone();
+            let Some(change) = change else { return ControlFlow::Continue(()) };
+            if millis() >= deadline {
+                let why = format!("a change of the controllers does not end: {change:?}");
+                self.sim.observer().seen().judge.unhealed(micros(), &why);
+                return ControlFlow::Continue(());
+            }
+            self.until(millis() + ASK_MS)?;
+        }
     }
 
     fn verdict(self, told: Told) -> Played {
