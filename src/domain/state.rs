@@ -67,6 +67,10 @@ impl ControlState {
         }
         let mut known = before.clusters.iter().peekable();
         let mut is_changed = |name: &ClusterName, cluster: &Common<ClusterState>| {
+            // Nearly all are the very same, which spares putting their names in order.
+            if known.next_if(|(other, was)| was.is(cluster) && *other == name).is_some() {
+                return false;
+            }
             while known.next_if(|(other, _)| *other < name).is_some() {}
             let was = known.next_if(|(other, _)| *other == name);
             !was.is_some_and(|(_, was)| was.is(cluster))
