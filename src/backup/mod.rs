@@ -42,9 +42,19 @@ pub use sites::{Health, Object, Owner, Place, Sites, problems};
 /// every thread that has had one, which doubles the memory.
 pub fn spare_memory() {
     #[cfg(target_env = "gnu")]
-    // SAFETY: both only set numbers of the allocator. Parts of files are smaller, and are used again.
+    // SAFETY: they only set numbers of the allocator. Parts of files are smaller, and are used again.
     unsafe {
         libc::mallopt(libc::M_MMAP_THRESHOLD, 3 << 20);
         libc::mallopt(libc::M_TRIM_THRESHOLD, 5 << 20);
+        libc::mallopt(libc::M_ARENA_MAX, 2);
+    }
+}
+
+/// Gives back what is free. The C library keeps it for threads that have ended, until the next backup a day later.
+pub fn return_memory() {
+    #[cfg(target_env = "gnu")]
+    // SAFETY: it touches only what is free.
+    unsafe {
+        libc::malloc_trim(0);
     }
 }

@@ -118,6 +118,7 @@ pub async fn copy(config: &Config, order: &Order) -> Result<(), Error> {
     if let Some(commands) = &backup.restore {
         return super::tool::copy(commands, own, &user, order).await;
     }
+    quorate_backup::spare_memory();
     let (sites, progress) = (super::sites(backup)?, Arc::new(Progress::default()));
     let copied = async {
         let place = Place::of(&member, &order.system, &sites).await?;

@@ -124,6 +124,7 @@ impl File {
             let file = self.config.display();
             return Err(Failure::Usage(format!("{file}: says nothing of the secret: {mend}")));
         }
+        quorate_backup::spare_memory();
         let sites = backups::sites(&backup).map_err(|error| Failure::Usage(error.to_string()))?;
         Ok(Known { backup, sites, node, secrets, key })
     }

@@ -74,6 +74,7 @@ fn memory() -> u64 {
 }
 
 fn forget() {
+    quorate_backup::return_memory();
     let _ = std::fs::write("/proc/self/clear_refs", "5");
 }
 

@@ -55,6 +55,7 @@ impl Work {
             done = work => done,
             never = self.renew(member, sites) => match never {},
         };
+        crate::return_memory();
         self.unmark(member, sites, None).await;
         Ok(done)
     }
