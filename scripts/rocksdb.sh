@@ -36,7 +36,7 @@ done
 cp "$source/build_version.cc" "$work/unit-version.cc"
 
 # The definitions and options of the crate's build script, for the features that are in use here.
-options=("${processor[@]}" -O2 -ffunction-sections -fdata-sections -fPIC -std=c++20 -w
+options=("${processor[@]}" -Os -ffunction-sections -fdata-sections -fPIC -std=c++20 -w
   -include cstdint -fno-omit-frame-pointer
   -DNDEBUG=1 -DHAVE_ALIGNED_NEW -DHAVE_UINT128_EXTENSION -DOS_LINUX
   -DROCKSDB_PLATFORM_POSIX -DROCKSDB_LIB_IO_POSIX -DROCKSDB_SCHED_GETCPU_PRESENT
