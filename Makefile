@@ -25,7 +25,7 @@ QUICK_MUTANTS := names-after-promotion walsenders-not-refreshed grant-is-lease f
 SCRIPTS := $(wildcard scripts/*.sh) $(wildcard packaging/*.sh) $(wildcard packaging/debian/*) \
 	$(wildcard tests/*/*.sh) .ci/run
 
-.PHONY: help setup native build release demo demo-stop clean-demo test test-majors test-upgrade verify fix bench compare chaos marathon storm model sim mutants teeth fuzz install deb
+.PHONY: help setup native build release demo demo-stop clean-demo test test-simulated test-majors test-upgrade verify fix bench compare chaos marathon storm model sim mutants teeth fuzz install deb
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
@@ -58,15 +58,23 @@ demo-stop: ## stop the demo, keep its data
 clean-demo: ## stop the demo, remove its data
 	scripts/clean-demo.sh
 
-# Simulator and model checker as their tests have built them: cargo would build them again, with fewer features of
-# their dependencies. Examples are not built for the tests, since clippy checks them.
-test: SIM = $(CARGO_TARGET_DIR)/debug/quorate-sim
+# Examples are not built for the tests, since clippy checks them.
 test: export PROPTEST_RNG_SEED ?= 1
-test: MODEL = $(CARGO_TARGET_DIR)/debug/quorate-model
-test: setup native verify ## everything that a change has to pass: what is missing is installed, lints, all tests
-	cargo nextest run --locked --profile $(NEXTEST_PROFILE) $(OTHERS)
+test: ## everything that a change has to pass: what is missing is installed, lints, all tests
+	scripts/setup.sh build
+	scripts/beside.sh native scripts/setup.sh
+	$(MAKE) verify
+	cargo nextest run --locked $(OTHERS) --no-run
+	scripts/beside.sh test-simulated cargo nextest run --locked --profile $(NEXTEST_PROFILE) $(OTHERS)
 	cargo nextest run --locked --profile $(NEXTEST_PROFILE) $(MUTANTS) --tests
 	cargo test --locked --doc $(OTHERS)
+
+# Simulator and model checker as their tests build them: `cargo run` would build them again, with fewer features of
+# their dependencies. All of it is bounded by seeds and states, so it can wait for a processor.
+test-simulated: SIM = $(CARGO_TARGET_DIR)/debug/quorate-sim
+test-simulated: MODEL = $(CARGO_TARGET_DIR)/debug/quorate-model
+test-simulated: ## the part of `make test` that runs model checker and simulator
+	cargo test --locked $(MUTANTS) --tests --no-run
 	$(MODEL) quick
 	$(SIM) regressions crates/sim/regressions
 	for profile in all data control crashes operator jobs members; do \
@@ -78,7 +86,7 @@ test: setup native verify ## everything that a change has to pass: what is missi
 	for profile in settings data rude operator failsafe early; do \
 		$(SIM) run --seeds 8 --fast --profile $$profile \
 			--out $(CARGO_TARGET_DIR)/sim-plans || exit 1; done
-	$(SIM) mutants --seeds-max 100 --jobs 2 $(addprefix --only ,$(QUICK_MUTANTS))
+	$(SIM) mutants --seeds-max 100 --wall-s-max 1800 --jobs 2 $(addprefix --only ,$(QUICK_MUTANTS))
 
 test-majors: setup native ## run the tests that start servers against other major versions: MAJORS="14 18"
 	scripts/test-majors.sh $(MAJORS)

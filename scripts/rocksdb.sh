@@ -35,7 +35,8 @@ for list in "$work"/unit-*.list; do
 done
 cp "$source/build_version.cc" "$work/unit-version.cc"
 
-# The definitions and options of the crate's build script, for the features that are in use here.
+# The definitions and options of the crate's build script, for the features that are in use here. For size,
+# unlike there: it is a third smaller, and a write waits for the disk either way.
 options=("${processor[@]}" -Os -ffunction-sections -fdata-sections -fPIC -std=c++20 -w
   -include cstdint -fno-omit-frame-pointer
   -DNDEBUG=1 -DHAVE_ALIGNED_NEW -DHAVE_UINT128_EXTENSION -DOS_LINUX
