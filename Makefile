@@ -58,13 +58,15 @@ demo-stop: ## stop the demo, keep its data
 clean-demo: ## stop the demo, remove its data
 	scripts/clean-demo.sh
 
-# Examples are not built for the tests, since clippy checks them.
+# Examples are not built for the tests, since clippy checks them. All is built first: no compiler shares the disk with
+# a cluster.
 test: export PROPTEST_RNG_SEED ?= 1
 test: ## everything that a change has to pass: what is missing is installed, lints, all tests
 	scripts/setup.sh build
 	scripts/beside.sh native scripts/setup.sh
 	$(MAKE) verify
 	cargo nextest run --locked $(OTHERS) --no-run
+	cargo test --locked $(MUTANTS) --tests --no-run
 	scripts/beside.sh test-simulated cargo nextest run --locked --profile $(NEXTEST_PROFILE) $(OTHERS)
 	cargo nextest run --locked --profile $(NEXTEST_PROFILE) $(MUTANTS) --tests
 	cargo test --locked --doc $(OTHERS)
