@@ -123,6 +123,8 @@ pub(crate) struct Note {
     waits: AtomicU64,
     bound: Mutex<Option<Box<str>>>,
     needs_primary: AtomicBool,
+    backend: Mutex<Option<(Arc<str>, u32)>>,
+    credentials_outdated: AtomicBool,
 }
 
 fn now() -> u64 {
@@ -152,6 +154,16 @@ impl Note {
         if bound.as_deref() != why {
             *bound = why.map(Into::into);
         }
+    }
+
+    /// Records the server's address and the process ID of the backend that the session is attached to.
+    pub(crate) fn backend(&self, backend: Option<(Arc<str>, u32)>) {
+        *lock(&self.backend) = backend;
+    }
+
+    /// Records that the proxy cannot log in for the session any more, because its password has changed or expired.
+    pub(crate) fn credentials_outdated(&self, outdated: bool) {
+        self.credentials_outdated.store(outdated, Ordering::Relaxed);
     }
 
     /// Whether it could lose something if the primary stopped now. A session says that it could before it looks at

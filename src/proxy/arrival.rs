@@ -208,6 +208,7 @@ async fn open(
                     ));
                 }
                 connected.admit(&port.place.settings.name, &start.user)?;
+                connected.database = start.database();
                 // The primary may stand in for a standby, and a standby may be promoted: a write must not work by chance.
                 if port.only_reads() {
                     start.only_read();

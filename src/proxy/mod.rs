@@ -59,6 +59,7 @@ mod place;
 mod pool;
 mod positions;
 mod prepared;
+mod protocol;
 mod proxy;
 mod reach;
 mod reads;
@@ -84,11 +85,13 @@ pub use account::{Account, Ledger, TOLD_MAX, Tally, Told, Who};
 pub use balancer::Network;
 pub use certificate::Certificate;
 pub use lag::Lag;
+pub use pool::{PoolInfo, PoolStats, ServerInfo, ServerState};
 pub use positions::lsn;
 pub use proxy::{Proxy, StartError, Trust};
 pub use reach::{Authority, encrypts_with_anybody};
 pub use routes::{Cluster, Routes, Server, Standby};
 pub use settings::{
-    ClusterSettings, Consistency, Encryption, Kind, PrimaryReads, ServerEncryption, Settings,
+    ClusterSettings, Consistency, Encryption, Kind, PoolOverride, PoolSettings, PrimaryReads,
+    ServerEncryption, Settings,
 };
 pub use verifiers::Source;

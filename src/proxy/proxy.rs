@@ -288,7 +288,7 @@ async fn accept(port: Listening, mut closed: watch::Receiver<bool>) {
             () = &mut over => return,
         };
         match taken {
-            Ok((stream, from)) => drop(tokio::spawn(serve(stream, from.ip(), port.clone()))),
+            Ok((stream, from)) => drop(tokio::spawn(serve(stream, from, port.clone()))),
             Err(error) => {
                 warn!(%error, cluster = port.place.settings.name, "a client was not taken");
                 sleep(PAUSE).await;

@@ -26,6 +26,8 @@ pub struct Cluster {
     pub standbys: Vec<Standby>,
     /// Where the cluster stands, in one sentence: clients are told where there is no primary.
     pub summary: String,
+    /// The cluster's rules for TCP connections, as lines of `pg_hba.conf` without secrets; `None` if unknown.
+    pub hba: Option<Vec<String>>,
 }
 
 /// One PostgreSQL.
@@ -134,6 +136,7 @@ mod tests {
             primary_reads,
             consistency: Consistency::Session,
             encryption: Encryption::Terminate,
+            enforce_hba: true,
             verifiers: None,
         }
     }

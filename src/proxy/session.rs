@@ -1,6 +1,6 @@
 //! The life of a session: its first packet, a server for it, and what happens to it there.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -115,7 +115,7 @@ pub(crate) struct At {
 }
 
 /// Serves one client.
-pub(crate) async fn serve(stream: TcpStream, from: IpAddr, port: Arc<Port>) {
+pub(crate) async fn serve(stream: TcpStream, from: SocketAddr, port: Arc<Port>) {
     // Beyond the limit there is no room even for an answer.
     let Some(mut connected) = port.sessions.connect(from) else { return };
     let client = Wire::new(stream, CLIENT_IDLE);
@@ -350,7 +350,7 @@ async fn greet(
     }
     let secret_bytes = key.as_ref().map_or(4, |key| key.secret.len());
     let who = (start.user.as_str(), &*start.parameter("application_name"));
-    let open = connected.open((&port.place.name, port.name), who, secret_bytes)?;
+    let open = connected.open((&port.place.name, port.name), who, secret_bytes, None)?;
     let greeting = [okay, greeting, open.key.encode(), message(b'Z', b"I")].concat();
     client.send(&greeting).await.map_err(|_| Failure::Gone)?;
     Ok(Greeted { server, open, at, key, keys })

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
@@ -77,6 +77,11 @@ impl Control {
         .await;
     }
 
+    /// The error with which the session ends after [`order::END`].
+    pub(crate) fn end_reason(&self) -> Refusal {
+        Refusal::ending()
+    }
+
     /// The query was cancelled, or there was none.
     pub(crate) fn cancelled(&self) {
         self.cancelled.notify_waiters();
@@ -125,13 +130,20 @@ impl Sessions {
 
     /// Counts a connection, before anything is known of it. There is room for some more than may become
     /// clients, so that those are told why they cannot; beyond that there is not even an answer.
-    pub(crate) fn connect(self: &Arc<Self>, address: IpAddr) -> Option<Connected> {
+    pub(crate) fn connect(self: &Arc<Self>, peer: SocketAddr) -> Option<Connected> {
         let mut inner = self.lock();
         if inner.clients >= with_room(self.clients_max) {
             return None;
         }
         inner.clients += 1;
-        Some(Connected { sessions: self.clone(), address, is_located: false, user: None })
+        Some(Connected {
+            sessions: self.clone(),
+            address: peer.ip(),
+            client_port: peer.port(),
+            database: String::new(),
+            is_located: false,
+            user: None,
+        })
     }
 
     /// Cancels the query of the session with this key. Returns once that is done, or after a while; `false`
@@ -211,6 +223,10 @@ pub(crate) struct Connected {
     sessions: Arc<Sessions>,
     /// Where the client is.
     pub(crate) address: IpAddr,
+    /// The client's TCP port; 0 if a load balancer is in between.
+    pub(crate) client_port: u16,
+    /// The database in its startup message.
+    pub(crate) database: String,
     /// Whether it counts for that address.
     is_located: bool,
     user: Option<(String, String)>,
@@ -220,7 +236,9 @@ impl Connected {
     /// Counts it for the address of its client. `false` where there is no room even for an answer: one machine cannot
     /// keep all others out by connections that say nothing.
     pub(crate) fn locate(&mut self, address: IpAddr) -> bool {
-        self.address = address;
+        if std::mem::replace(&mut self.address, address) != address {
+            self.client_port = 0;
+        }
         let Some(max) = self.sessions.address_clients_max else { return true };
         let mut inner = self.sessions.lock();
         let count = inner.addresses.entry(address).or_default();
@@ -263,12 +281,13 @@ impl Connected {
     }
 
     /// Opens a session that can be cancelled by a key of its own. The secret is as long as the one of the
-    /// server.
+    /// server. The key has the process ID `backend_pid`, unless another session has that already.
     pub(crate) fn open(
         &self,
         (cluster, port): (&Arc<str>, &'static str),
         (user, application): (&str, &str),
         secret_bytes: usize,
+        mut backend_pid: Option<u32>,
     ) -> Result<Open, Refusal> {
         let (user, application) = (user.to_owned(), application.to_owned());
         let who = Who { port, user, application, address: self.address };
@@ -282,7 +301,9 @@ impl Connected {
             }
             let (pid, secret) = random.split_at(4);
             // Some clients take it for a number with a sign.
-            let pid = pid.iter().fold(0, |n, b| n << 8 | u32::from(*b)) >> 1;
+            let random_pid = pid.iter().fold(0, |n, b| n << 8 | u32::from(*b)) >> 1;
+            // Above Linux's PID_MAX_LIMIT, so that it is never mistaken for a backend.
+            let pid = backend_pid.take().unwrap_or(random_pid | 1 << 30);
             let mut inner = self.sessions.lock();
             if pid == 0 || inner.open.contains_key(&pid) {
                 continue;

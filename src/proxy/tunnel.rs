@@ -69,7 +69,9 @@ pub(crate) async fn open(
 impl Tunnel {
     /// Passes bytes on, until one side has gone or the server is not the right one any more.
     pub(crate) async fn run(mut self, mut client: Wire, port: &Port, connected: &Connected) {
-        let Ok(open) = connected.open((&port.place.name, port.name), ("", ""), 4) else { return };
+        let Ok(open) = connected.open((&port.place.name, port.name), ("", ""), 4, None) else {
+            return;
+        };
         open.control.note.bound(self.at.epoch.map(|_| "it encrypts with the server itself"));
         let (mut up, mut down) = (Backlog::default(), Backlog::default());
         let (client, server) = (&mut client.stream, &mut self.server.stream);

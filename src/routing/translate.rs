@@ -66,6 +66,7 @@ impl Translator {
             handover: leads && !waits && cluster.operation.as_ref().is_some_and(stops),
             standbys: cluster.members.iter().filter(reads).map(standby).collect(),
             summary: cluster.summary.clone(),
+            hba: None,
         }
     }
 

@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quorate_proxy::{
-    Cluster, ClusterSettings, Consistency, Encryption, PrimaryReads, Proxy, Routes,
+    Cluster, ClusterSettings, Consistency, Encryption, PoolSettings, PrimaryReads, Proxy, Routes,
     ServerEncryption, Settings, Standby, Trust,
 };
 use server::{PASSWORD, Postgres, USER};
@@ -313,6 +313,7 @@ fn main() {
         primary_reads: PrimaryReads::Fallback,
         consistency: Consistency::Session,
         encryption: Encryption::Terminate,
+        enforce_hba: true,
         verifiers: Some(server.source()),
     };
     let settings = Settings {
@@ -321,6 +322,7 @@ fn main() {
         user_clients_max: None,
         address_clients_max: None,
         pool_size: 20,
+        pool: PoolSettings::default(),
         encryption_required: false,
         server_encryption: ServerEncryption::Prefer,
         balancers: Vec::new(),

@@ -129,7 +129,7 @@ async fn greet(
     let Some(sharing) = &port.sharing else { return Err(Failure::Gone) };
     let name = whose.state.setting("application_name").unwrap_or_default();
     let who = (whose.start.user.as_str(), name);
-    let open = connected.open((&port.place.name, port.name), who, whose.secret_bytes)?;
+    let open = connected.open((&port.place.name, port.name), who, whose.secret_bytes, None)?;
     said.extend(message(b'S', &[b"application_name\0", name.as_bytes(), b"\0"].concat()));
     said.extend(open.key.encode());
     said.extend(message(b'Z', b"I"));

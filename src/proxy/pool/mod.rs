@@ -12,6 +12,7 @@
 //!   work         what it has under way with a server
 //! ```
 
+mod admin;
 mod answers;
 mod client;
 mod speech;
@@ -43,6 +44,7 @@ use crate::sessions::lock;
 use crate::state::State;
 use crate::wire::Wire;
 
+pub use admin::{PoolInfo, PoolStats, ServerInfo, ServerState};
 pub(crate) use client::{Welcome, adopt, begin, serve};
 use statements::Id;
 

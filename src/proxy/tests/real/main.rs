@@ -17,8 +17,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_proxy::{
-    Authority, Certificate, Cluster, ClusterSettings, Consistency, Encryption, PrimaryReads, Proxy,
-    Routes, Server, ServerEncryption, Settings, Standby, Trust,
+    Authority, Certificate, Cluster, ClusterSettings, Consistency, Encryption, PoolSettings,
+    PrimaryReads, Proxy, Routes, Server, ServerEncryption, Settings, Standby, Trust,
 };
 use server::{PASSWORD, Postgres, USER};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -65,6 +65,7 @@ impl Way {
             primary_reads: PrimaryReads::Fallback,
             consistency: Consistency::Session,
             encryption: Encryption::Terminate,
+            enforce_hba: true,
             verifiers: None,
         };
         let mut settings = Settings {
@@ -73,6 +74,7 @@ impl Way {
             user_clients_max: None,
             address_clients_max: None,
             pool_size: 20,
+            pool: PoolSettings::default(),
             wait: SOON,
             login: SOON,
             drain: SOON,
