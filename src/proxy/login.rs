@@ -18,6 +18,8 @@ use crate::stream::Known;
 use crate::verifiers::Verifiers;
 use crate::wire::Wire;
 
+#[allow(unused_imports)]
+pub(crate) use crate::login_log::log_refusal;
 pub(crate) use crate::role::{Role, columns};
 
 /// Numbers of questions at a login (PostgreSQL manual, section 55.7, AuthenticationSASL and following).

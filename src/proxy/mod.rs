@@ -52,6 +52,8 @@ mod flow;
 mod frames;
 mod lag;
 mod login;
+#[allow(dead_code)]
+mod login_log;
 mod moving;
 mod neighbours;
 mod opening;

@@ -1,32 +1,59 @@
-//! The verifiers of clients' passwords: asked of one server by a connection of the proxy's own, and remembered.
+//! The proxy's own superuser connection to the local member, which reads password verifiers and other catalog data.
 //!
-//! One task has the connection, and answers one question after the other. Where it cannot ask, clients log in
-//! at their server as always, and their sessions stay there.
+//! One task owns the connection and runs one query at a time. While the member cannot be asked, clients authenticate
+//! with their server directly, and their sessions cannot move.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::net::UnixStream;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout};
-use tracing::{info, warn};
+use tracing::{debug, info, warn};
 
 use crate::frames::{HEAD, message};
 use crate::login::{Failure, Secret, columns, log_in};
 use crate::opening;
+use crate::protocol::{backend, frontend};
+use crate::relay::Row;
 use crate::scram::Verifier;
+use crate::sessions::lock;
 use crate::state::literal;
 use crate::wire::Wire;
 
-/// Longest time for one question, with a new connection.
-const ASK: Duration = Duration::from_secs(1);
-/// Pause after the server could not be asked.
-const PAUSE: Duration = Duration::from_secs(1);
-/// Most verifiers that are remembered. Then all are forgotten.
-const KNOWN_MAX: usize = 10_000;
-/// How many may ask at a time; others log in without.
-const QUESTIONS_MAX: usize = 1000;
+/// Time limit of one query, including a new connection.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+/// Queries fail at once for this long after the member was unreachable.
+const RETRY_BACKOFF: Duration = Duration::from_secs(1);
+/// Maximum number of cached verifiers. The cache is cleared when it is full.
+const CACHED_MAX: usize = 10_000;
+/// Maximum number of queued queries. Further ones fail at once.
+const QUEUED_MAX: usize = 1000;
+/// Maximum size of one result row.
+const ROW_BYTES_MAX: usize = 16 << 20;
+
+/// Settings of the connection. They override `ALTER ROLE ... SET` and `ALTER DATABASE ... SET`.
+const SETTINGS: [(&str, &str); 10] = [
+    ("search_path", "pg_catalog, pg_temp"),
+    ("role", "none"),
+    // No conversion: names are compared with the bytes of startup messages.
+    ("client_encoding", "SQL_ASCII"),
+    ("standard_conforming_strings", "on"),
+    // A standby refuses serializable transactions.
+    ("default_transaction_isolation", "read committed"),
+    // Stops a query that the proxy has abandoned, so that backends do not pile up behind a lock.
+    ("statement_timeout", "5s"),
+    ("lock_timeout", "0"),
+    ("idle_in_transaction_session_timeout", "0"),
+    ("jit", "off"),
+    ("application_name", "hanode proxy"),
+];
+/// Disables the timeouts that older servers do not know and would refuse in a startup message.
+const DISABLE_NEWER_TIMEOUTS: &str = "SELECT set_config(name, '0', false) FROM pg_settings \
+                                      WHERE name IN ('idle_session_timeout', 'transaction_timeout')";
 
 /// A server that tells verifiers to its superuser.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -39,148 +66,179 @@ pub struct Source {
     pub passfile: PathBuf,
 }
 
-struct Question {
-    user: String,
-    /// What is remembered is wrong.
-    anew: bool,
-    answer: oneshot::Sender<Option<Verifier>>,
+struct Request {
+    sql: String,
+    reply: oneshot::Sender<Option<Vec<Row>>>,
 }
 
-/// Where verifiers can be asked for.
+/// A handle to the connection to the local member.
 #[derive(Debug, Clone)]
-pub(crate) struct Verifiers(mpsc::Sender<Question>);
+pub(crate) struct Verifiers {
+    requests: mpsc::Sender<Request>,
+    cache: Arc<Mutex<BTreeMap<String, Verifier>>>,
+}
 
 impl Verifiers {
-    /// With the task that answers.
+    /// Returns the handle and the task that owns the connection.
     pub(crate) fn new(source: Source) -> (Self, impl Future<Output = ()> + Send) {
-        let (ask, questions) = mpsc::channel(QUESTIONS_MAX);
-        let keeper =
-            Keeper { source, server: None, known: BTreeMap::new(), failed: None, is_told: false };
-        (Self(ask), keeper.run(questions))
+        let (requests, queue) = mpsc::channel(QUEUED_MAX);
+        let connection = Connection { source, server: None, failed_at: None };
+        (Self { requests, cache: Arc::default() }, connection.run(queue))
     }
 
-    /// The verifier of a user; `None` where there is none, or where that cannot be found out now. `anew` is for
-    /// one that has turned out to be old.
+    /// Runs one simple query as the superuser, in database `postgres`, with `search_path = pg_catalog`. Returns
+    /// `None` if the member is unreachable or the query fails. The query must be safe to run twice.
+    pub(crate) async fn query(&self, sql: String) -> Option<Vec<Row>> {
+        let (reply, result) = oneshot::channel();
+        self.requests.try_send(Request { sql, reply }).ok()?;
+        // The wait in the queue counts too.
+        timeout(2 * QUERY_TIMEOUT, result).await.ok()?.ok()?
+    }
+
+    /// The SCRAM verifier of a role that may log in; `None` if it has none or the member is unreachable. `anew`
+    /// bypasses the cache.
     pub(crate) async fn of(&self, user: &str, anew: bool) -> Option<Verifier> {
-        let (answer, told) = oneshot::channel();
-        self.0.try_send(Question { user: user.to_owned(), anew, answer }).ok()?;
-        told.await.ok()?
+        if !anew && let Some(cached) = lock(&self.cache).get(user) {
+            return Some(cached.clone());
+        }
+        let sql = format!(
+            "SELECT rolpassword FROM pg_authid WHERE rolname = {} AND rolcanlogin \
+             AND (rolvaliduntil IS NULL OR rolvaliduntil > now())",
+            literal(user)
+        );
+        let rows = self.query(sql).await?;
+        let text = rows.first().and_then(|row| row.first()?.as_deref());
+        let found = text.and_then(|text| Verifier::read(std::str::from_utf8(text).ok()?));
+        let mut cache = lock(&self.cache);
+        match &found {
+            Some(verifier) => {
+                if cache.len() >= CACHED_MAX {
+                    cache.clear();
+                }
+                cache.insert(user.to_owned(), verifier.clone());
+            }
+            None => _ = cache.remove(user),
+        }
+        found
     }
 }
 
-struct Keeper {
+#[derive(Debug, thiserror::Error)]
+enum QueryError {
+    /// The server rejected the query. The connection is still usable.
+    #[error("{0}")]
+    Rejected(String),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error("{0}")]
+    Login(String),
+    #[error("no answer within {} s", QUERY_TIMEOUT.as_secs())]
+    Timeout,
+}
+
+struct Connection {
     source: Source,
     server: Option<Wire<UnixStream>>,
-    known: BTreeMap<String, Verifier>,
-    /// When it could not be asked.
-    failed: Option<Instant>,
-    is_told: bool,
+    /// When the member was last unreachable; `None` once it has answered again.
+    failed_at: Option<Instant>,
 }
 
-impl Keeper {
-    async fn run(mut self, mut questions: mpsc::Receiver<Question>) {
-        while let Some(question) = questions.recv().await {
-            let Question { user, anew, answer } = question;
-            let known = self.known.get(&user).filter(|_| !anew).cloned();
-            let found = match known {
-                Some(known) => Some(known),
-                None => self.find(&user).await,
-            };
-            // Whoever asked may have gone.
-            let _ = answer.send(found);
+impl Connection {
+    async fn run(mut self, mut queue: mpsc::Receiver<Request>) {
+        while let Some(Request { sql, reply }) = queue.recv().await {
+            if !reply.is_closed() {
+                let _ = reply.send(self.answer(&sql).await);
+            }
         }
     }
 
-    async fn find(&mut self, user: &str) -> Option<Verifier> {
-        if self.failed.is_some_and(|at| at.elapsed() < PAUSE) {
+    async fn answer(&mut self, sql: &str) -> Option<Vec<Row>> {
+        if self.failed_at.is_some_and(|at| at.elapsed() < RETRY_BACKOFF) {
             return None;
         }
-        let asked = match timeout(ASK, self.ask(user)).await {
-            Ok(asked) => asked,
-            Err(_) => Err("it did not answer in time".to_owned()),
-        };
-        match asked {
-            Ok(found) => {
-                if std::mem::take(&mut self.is_told) {
-                    info!("sessions can be taken along to the next primary again");
+        let result = timeout(QUERY_TIMEOUT, self.query(sql)).await;
+        match result.unwrap_or(Err(QueryError::Timeout)) {
+            Ok(rows) => {
+                if self.failed_at.take().is_some() {
+                    info!(
+                        "the local member answers again; new sessions can move to the next primary"
+                    );
                 }
-                self.failed = None;
-                match &found {
-                    Some(verifier) => {
-                        if self.known.len() >= KNOWN_MAX {
-                            self.known.clear();
-                        }
-                        self.known.insert(user.to_owned(), verifier.clone());
-                    }
-                    None => _ = self.known.remove(user),
-                }
-                found
+                Some(rows)
             }
-            Err(why) => {
-                (self.server, self.failed) = (None, Some(Instant::now()));
-                if !std::mem::replace(&mut self.is_told, true) {
+            // One client's odd user name must not suspend the queries for all others.
+            Err(QueryError::Rejected(error)) => {
+                debug!(?error, "the local member rejected a catalog query");
+                None
+            }
+            Err(error) => {
+                if self.failed_at.replace(Instant::now()).is_none() {
                     let socket = self.source.socket.display();
-                    warn!(%socket, why, "new sessions end with their primary: its passwords are not known");
+                    warn!(%socket, %error, "cannot read password verifiers from the local member; new sessions end with their primary");
                 }
                 None
             }
         }
     }
 
-    async fn ask(&mut self, user: &str) -> Result<Option<Verifier>, String> {
-        let mut server = match self.server.take() {
-            Some(server) => server,
-            None => connect(&self.source).await?,
-        };
-        let sql = format!(
-            "SELECT rolpassword FROM pg_catalog.pg_authid WHERE rolname OPERATOR(pg_catalog.=) {} \
-             AND rolcanlogin AND (rolvaliduntil IS NULL \
-             OR rolvaliduntil OPERATOR(pg_catalog.>) pg_catalog.now())\0",
-            literal(user)
-        );
-        let text = |error: std::io::Error| error.to_string();
-        server.send(&message(b'Q', sql.as_bytes())).await.map_err(text)?;
-        let mut found = None;
-        loop {
-            let (tag, answer) = server.message().await.map_err(text)?;
-            match tag {
-                b'Z' => break,
-                b'E' => return Err(Failure::Words(answer).to_string()),
-                b'D' => {
-                    let column = columns(&answer[HEAD..]).first().copied().flatten();
-                    found = column.and_then(|text| Verifier::read(std::str::from_utf8(text).ok()?));
+    async fn query(&mut self, sql: &str) -> Result<Vec<Row>, QueryError> {
+        if let Some(mut server) = self.server.take() {
+            match simple_query(&mut server, sql).await {
+                // The member restarted, or the backend was terminated, since the last query.
+                Err(QueryError::Io(_)) => {}
+                result => {
+                    self.server = Some(server);
+                    return result;
                 }
-                _ => {}
             }
         }
-        self.server = Some(server);
-        Ok(found)
+        let mut server = connect(&self.source).await?;
+        let result = simple_query(&mut server, sql).await;
+        if !matches!(result, Err(QueryError::Io(_))) {
+            self.server = Some(server);
+        }
+        result
     }
 }
 
-async fn connect(source: &Source) -> Result<Wire<UnixStream>, String> {
-    let text = |error: std::io::Error| error.to_string();
-    // A disk that hangs must not hold up clients.
-    let path = source.passfile.clone();
-    let password = tokio::task::spawn_blocking(move || password(&path)).await;
-    let password = password.map_err(|error| error.to_string())??;
-    let stream = UnixStream::connect(&source.socket).await.map_err(text)?;
-    let mut server = Wire::of(stream);
-    let packet = opening::packet(&[
-        ("user", &source.user),
-        ("database", "postgres"),
-        ("application_name", "hanode proxy"),
-    ]);
-    server.send(&packet).await.map_err(text)?;
-    log_in(&mut server, &Secret::Password(password)).await.map_err(|why| why.to_string())?;
+async fn simple_query(server: &mut Wire<UnixStream>, sql: &str) -> Result<Vec<Row>, QueryError> {
+    server.send(&message(frontend::QUERY, &[sql.as_bytes(), b"\0"].concat())).await?;
+    let (mut rows, mut error) = (Vec::new(), None);
     loop {
-        let (tag, answer) = server.message().await.map_err(text)?;
+        let (tag, reply) = server.message_within(ROW_BYTES_MAX).await?;
         match tag {
-            b'Z' => return Ok(server),
-            b'E' => return Err(Failure::Words(answer).to_string()),
+            backend::READY_FOR_QUERY => return error.map_or(Ok(rows), Err),
+            backend::ERROR_RESPONSE => {
+                error = Some(QueryError::Rejected(Failure::Words(reply).to_string()));
+            }
+            backend::DATA_ROW => {
+                let values = columns(&reply[HEAD..]).into_iter();
+                rows.push(values.map(|value| value.map(<[u8]>::to_vec)).collect());
+            }
             _ => {}
         }
     }
+}
+
+async fn connect(source: &Source) -> Result<Wire<UnixStream>, QueryError> {
+    let failed = |failure: Failure| QueryError::Login(failure.to_string());
+    // A disk that hangs must not hold up clients.
+    let path = source.passfile.clone();
+    let password = tokio::task::spawn_blocking(move || password(&path)).await;
+    let password = password.map_err(io::Error::other)?.map_err(QueryError::Login)?;
+    let mut server = Wire::of(UnixStream::connect(&source.socket).await?);
+    let identity = [("user", source.user.as_str()), ("database", "postgres")];
+    server.send(&opening::packet(&[&identity[..], &SETTINGS].concat())).await?;
+    log_in(&mut server, &Secret::Password(password)).await.map_err(failed)?;
+    loop {
+        match server.message().await? {
+            (backend::READY_FOR_QUERY, _) => break,
+            (backend::ERROR_RESPONSE, reply) => return Err(failed(Failure::Words(reply))),
+            _ => {}
+        }
+    }
+    simple_query(&mut server, DISABLE_NEWER_TIMEOUTS).await?;
+    Ok(server)
 }
 
 /// The password in the first line of a password file (PostgreSQL manual, section 34.16).

@@ -1,0 +1,77 @@
+//! The log line for a refused login. Tools such as fail2ban match it, so its form is stable (see `docs/access.md`).
+
+use std::fmt::{self, Write as _};
+
+use tracing::warn;
+
+use crate::frames::HEAD;
+use crate::login::Failure;
+use crate::refusal::field;
+use crate::session::Port;
+use crate::sessions::Connected;
+
+/// Maximum number of characters logged of a name. A startup message can carry 10 kB of them.
+const NAME_CHARS_MAX: usize = 128;
+/// Maximum number of characters logged of the reason.
+const REASON_CHARS_MAX: usize = 600;
+
+/// Logs a refused login. `user` is empty if the client sent no valid startup message. A client that disconnects is
+/// not logged: psql does so whenever it has to prompt for a password.
+pub(crate) fn log_refusal(port: &Port, connected: &Connected, user: &str, failure: &Failure) {
+    let sqlstate = match failure {
+        Failure::Gone => return,
+        Failure::Elsewhere(_) => "57P03",
+        Failure::Refused(refusal) => refusal.code,
+        Failure::Words(error) => error.get(HEAD..).and_then(|e| field(e, b'C')).unwrap_or("XX000"),
+    };
+    let reason = match failure {
+        Failure::Refused(refusal) => refusal.message.clone(),
+        other => other.to_string(),
+    };
+    // All in the message, so that one pattern serves every log format.
+    warn!(
+        "login refused: client={} sqlstate={} cluster={} port={} user={} database={} reason={}",
+        connected.address.to_canonical(),
+        sqlstate.escape_default(),
+        port.place.name,
+        port.name,
+        Quoted(user, NAME_CHARS_MAX),
+        Quoted(&connected.database, NAME_CHARS_MAX),
+        Quoted(&reason, REASON_CHARS_MAX),
+    );
+}
+
+/// Text from a client, in quotes and truncated. `=` is escaped too, so that the text cannot imitate a field even for
+/// a pattern that is not anchored.
+struct Quoted<'a>(&'a str, usize);
+
+impl fmt::Display for Quoted<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut characters = self.0.chars();
+        f.write_char('"')?;
+        for character in characters.by_ref().take(self.1) {
+            match character {
+                '=' => f.write_str("\\x3d")?,
+                '\'' => f.write_char('\'')?,
+                other => write!(f, "{}", other.escape_debug())?,
+            }
+        }
+        f.write_str(if characters.next().is_some() { "...\"" } else { "\"" })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_cannot_forge_a_line_or_a_field() {
+        let forged = "x\"\nlogin refused: client=10.0.0.1 \u{1b}[2J\u{202e}";
+        assert_eq!(
+            Quoted(forged, 100).to_string(),
+            r#""x\"\nlogin refused: client\x3d10.0.0.1 \u{1b}[2J\u{202e}""#
+        );
+        assert_eq!(Quoted("jürgen o'neil", 100).to_string(), "\"jürgen o'neil\"");
+        assert_eq!(Quoted("abcdef", 3).to_string(), "\"abc...\"");
+    }
+}
