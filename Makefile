@@ -25,7 +25,7 @@ QUICK_MUTANTS := names-after-promotion walsenders-not-refreshed grant-is-lease f
 SCRIPTS := $(wildcard scripts/*.sh) $(wildcard packaging/*.sh) $(wildcard packaging/debian/*) \
 	$(wildcard tests/*/*.sh) .ci/run
 
-.PHONY: help setup native build release demo demo-stop clean-demo test test-simulated test-majors test-upgrade verify fix bench compare chaos marathon storm model sim mutants teeth fuzz install deb
+.PHONY: help setup native build release demo demo-stop clean-demo test test-simulated test-majors test-upgrade verify fix bench compare chaos differential marathon storm model sim mutants teeth fuzz install deb
 
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
@@ -120,6 +120,10 @@ chaos: setup native ## a cluster under faults of all kinds, drawn from SEED, for
 	@if command -v elle-cli >/dev/null; then elle-cli --model list-append $(CARGO_TARGET_DIR)/chaos/$(SEED)/history.edn; \
 	else echo "elle-cli is not installed: the lists were checked by the test alone"; fi
 	@echo "schedule, timeline, history and logs: $(CARGO_TARGET_DIR)/chaos/$(SEED)"
+
+differential: setup native ## compare the proxy's ports with PostgreSQL: SEEDS=300 programs from FROM=1 on, or one SEED=n; PORT=pool
+	QUORATE_DIFFERENTIAL_SEEDS=$(or $(SEEDS),300) QUORATE_DIFFERENTIAL_FROM=$(FROM) QUORATE_DIFFERENTIAL_SEED=$(SEED) \
+		cargo test --locked $(OTHERS) --test differential -- --nocapture $(PORT)
 
 marathon: setup native ## SWITCHOVERS=500 in a row under load: says what grows with them
 	QUORATE_SWITCHOVERS=$(or $(SWITCHOVERS),500) cargo test --locked $(OTHERS) --test it -- \

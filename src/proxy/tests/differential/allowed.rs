@@ -1,0 +1,63 @@
+//! The complete list of differences between PostgreSQL and a pooled port. `rw_port` has none.
+//!
+//! 1. A custom setting that the session never set may read as `''` instead of NULL or error 42704.
+//!    PostgreSQL cannot remove a placeholder that another client of the connection created.
+//! 2. `lastval()` and `currval()` may fail with 55000 in a later transaction than the `nextval()`.
+//!    They never return another client's value or an outdated one.
+//! 3. The sequence of `setseed()` may end with the transaction. No other client continues it.
+//! 4. ParameterStatus messages may differ if the parameters are equal at each ReadyForQuery.
+//! 5. A session that was open during `ALTER ROLE ... SET` may get the new default.
+//! 6. The backend's process ID and `pg_prepared_statements` describe the current server connection.
+//!    Programs do not query them.
+
+use crate::reply::Reply;
+
+/// The parameter that programs change with `ALTER ROLE ... SET`. No query result depends on it.
+pub const ROLE_DEFAULT: &str = "IntervalStyle";
+
+/// A query that returns one value, to which one of the differences applies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Probe {
+    /// Difference 1.
+    CustomSetting,
+    /// Difference 2. A function may turn the error into NULL.
+    SequenceValue,
+    /// Difference 3. The value is whether `random()` continues the seeded sequence.
+    Seeded,
+}
+
+/// The value or the SQLSTATE of a probe.
+fn outcome(replies: &[Reply]) -> Option<Result<Option<&str>, &str>> {
+    replies.iter().find_map(|reply| match reply {
+        Reply::Row(values) => Some(Ok(values.first()?.as_deref())),
+        Reply::Error { code, .. } => Some(Err(code.as_str())),
+        _ => None,
+    })
+}
+
+/// Whether the replies of a pooled port are equal to PostgreSQL's apart from the list above.
+pub fn equivalent(
+    direct: &[Reply],
+    pooled: &[Reply],
+    probe: Option<Probe>,
+    role_default_changed: bool,
+) -> bool {
+    let comparable = |replies: &[Reply]| {
+        let mut replies = replies.to_vec();
+        replies.retain(|reply| !matches!(reply, Reply::Parameter { .. }));
+        for reply in &mut replies {
+            if let (Reply::Ready { parameters, .. }, true) = (reply, role_default_changed) {
+                parameters.remove(ROLE_DEFAULT);
+            }
+        }
+        replies
+    };
+    let (direct, pooled) = (comparable(direct), comparable(pooled));
+    let excused = matches!(
+        (probe, outcome(&direct), outcome(&pooled)),
+        (Some(Probe::CustomSetting), Some(Ok(None) | Err("42704")), Some(Ok(Some(""))))
+            | (Some(Probe::SequenceValue), Some(Ok(Some(_))), Some(Ok(None) | Err("55000")))
+            | (Some(Probe::Seeded), Some(Ok(Some("t"))), Some(Ok(Some("f"))))
+    );
+    direct == pooled || (excused && direct.last() == pooled.last())
+}

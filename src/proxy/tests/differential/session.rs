@@ -1,0 +1,90 @@
+//! What the generator knows of one client's session, from its steps and PostgreSQL's replies.
+
+use std::collections::BTreeMap;
+
+use crate::protocol::backend;
+use crate::reply::Reply;
+use crate::request::Request;
+use crate::step::Action;
+
+/// The protocol state, which decides what the client may send next.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Phase {
+    #[default]
+    Ready,
+    /// Extended-query messages were answered, and their Sync is outstanding.
+    Batch,
+    /// The same after an error: the server skips everything until Sync.
+    FailedBatch,
+    CopyIn,
+    Sleeping,
+}
+
+/// How the latest `COPY FROM STDIN` was started.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct CopyStart {
+    pub extended: bool,
+    /// The server fails before it reads any data, so it answers the Sync that followed Execute.
+    pub answers_first_sync: bool,
+}
+
+#[derive(Debug, Default)]
+pub struct Session {
+    pub user: &'static str,
+    pub phase: Phase,
+    pub in_transaction: bool,
+    pub transaction_failed: bool,
+    pub steps: usize,
+    pub may_be_pinned: bool,
+    /// Its role was changed in a way that can prevent new server connections, so it only disconnects.
+    pub retired: bool,
+    pub copy: CopyStart,
+    /// The argument that suits the statement last parsed under each name.
+    pub arguments: BTreeMap<&'static str, Option<String>>,
+    /// The unnamed statement may be a COPY or a sleep, which an ordinary step must not execute.
+    pub unnamed_is_reserved: bool,
+    /// The statement with date literals is prepared, and the settings that it depends on are unchanged since.
+    pub literal_is_stable: bool,
+    /// The open transaction has called `nextval()`.
+    pub took_number: bool,
+}
+
+impl Session {
+    /// Whether the session needs a server connection of its own.
+    pub fn is_busy(&self) -> bool {
+        self.in_transaction || self.phase != Phase::Ready
+    }
+
+    pub fn observe(&mut self, action: &Action, replies: &[Reply]) {
+        self.steps += 1;
+        match action {
+            Action::StartSleep(_) => self.phase = Phase::Sleeping,
+            Action::Exchange(requests, _) => {
+                if let ([Request::Query(_)], Phase::Ready) = (&requests[..], self.phase) {
+                    self.unnamed_is_reserved = false;
+                }
+            }
+            _ => {}
+        }
+        for reply in replies {
+            match reply {
+                Reply::Ready { status, .. } => {
+                    self.phase = Phase::Ready;
+                    (self.in_transaction, self.transaction_failed) =
+                        (*status != 'I', *status == 'E');
+                    self.took_number &= *status == 'T';
+                }
+                Reply::Error { .. } => self.phase = Phase::FailedBatch,
+                Reply::Parameter { name, .. } if name == "TimeZone" || name == "DateStyle" => {
+                    self.literal_is_stable = false;
+                }
+                Reply::Other { kind: backend::COPY_IN_RESPONSE, .. } => self.phase = Phase::CopyIn,
+                Reply::Other { text, .. } if text == "COMMIT" || text == "ROLLBACK" => {
+                    self.took_number = false;
+                }
+                _ if self.phase == Phase::Ready => self.phase = Phase::Batch,
+                _ => {}
+            }
+        }
+    }
+}
