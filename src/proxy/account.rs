@@ -10,12 +10,17 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 
+use crate::admin::ClientState;
 use crate::place::Place;
 use crate::pool::Pools;
 use crate::sessions::{Sessions, lock};
 
 /// So many sessions are told of by name: those that cannot go on, and those whose transaction is the oldest.
 pub const TOLD_MAX: usize = 30;
+
+/// Why a session with outdated credentials cannot move to the next primary.
+const CREDENTIALS_OUTDATED: &str =
+    "its password has changed or expired, so the proxy cannot log in for it again";
 
 /// What is counted from.
 static BEGUN: LazyLock<Instant> = LazyLock::new(Instant::now);
@@ -183,8 +188,25 @@ impl Note {
     /// What is to be told of it, where that is anything.
     pub(crate) fn read(&self) -> (Option<u64>, Option<String>) {
         let open = Some(self.open.load(Ordering::Relaxed)).filter(|since| *since != 0);
-        let bound = lock(&self.bound).as_deref().map(str::to_owned);
-        (open.map(|since| now().saturating_sub(since)), bound)
+        let outdated = self.credentials_outdated.load(Ordering::Relaxed);
+        let bound = lock(&self.bound);
+        let bound = bound.as_deref().or(outdated.then_some(CREDENTIALS_OUTDATED));
+        (open.map(|since| now().saturating_sub(since)), bound.map(str::to_owned))
+    }
+
+    /// What the session is doing, and for how long it has been active or waiting.
+    pub(crate) fn state(&self) -> (ClientState, Duration) {
+        let age = |since| Duration::from_millis(now().saturating_sub(since));
+        match (self.waits.load(Ordering::Relaxed), self.open.load(Ordering::Relaxed)) {
+            (0, 0) => (ClientState::Idle, Duration::ZERO),
+            (0, since) => (ClientState::Active, age(since)),
+            (since, _) => (ClientState::Waiting, age(since)),
+        }
+    }
+
+    /// The server's address and the process ID of the backend that the session is attached to.
+    pub(crate) fn attached_backend(&self) -> Option<(String, u32)> {
+        lock(&self.backend).as_ref().map(|(address, pid)| (address.to_string(), *pid))
     }
 }
 
@@ -274,6 +296,17 @@ mod tests {
         assert_eq!(account.clients, [("pool", 1), ("rw", 1000)]);
         let users: Vec<_> = account.sessions.iter().map(|told| told.who.user.as_str()).collect();
         assert!(users[0] == "bound" && users[TOLD_MAX - 1] == "old");
+    }
+
+    #[test]
+    fn a_session_with_outdated_credentials_cannot_move() {
+        let (mut account, note) = (Account::default(), Note::default());
+        note.credentials_outdated(true);
+        account.add(&who("rw", "app"), &note);
+        assert_eq!(account.bound, 1);
+        assert_eq!(account.sessions[0].bound.as_deref(), Some(CREDENTIALS_OUTDATED));
+        note.credentials_outdated(false);
+        assert_eq!(note.read(), (None, None));
     }
 
     #[test]

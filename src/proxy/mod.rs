@@ -12,6 +12,8 @@
 //!   balancer    what a load balancer says of a connection
 //!   certificate what clients are shown, and what a login is bound to
 //!   account     what is told of the clients
+//!   admin       lists clients and pools, terminates clients, pauses databases
+//!   usage       statistics per user and database
 //!   arrival     from a client's first byte to its first packet
 //!   opening     the first packet of a client
 //!   flow        bytes on their way from one side to the other
@@ -45,6 +47,7 @@
 #![allow(clippy::disallowed_methods)]
 
 mod account;
+mod admin;
 mod arrival;
 mod balancer;
 mod certificate;
@@ -80,10 +83,14 @@ mod touch;
 #[cfg(feature = "trial")]
 pub mod trial;
 mod tunnel;
+mod usage;
 mod verifiers;
 mod wire;
 
 pub use account::{Account, Ledger, TOLD_MAX, Tally, Told, Who};
+pub use admin::{
+    ClientId, ClientInfo, ClientState, Filter, InvalidClientId, NAME_BYTES_MAX, truncate_name,
+};
 pub use balancer::Network;
 pub use certificate::Certificate;
 pub use lag::Lag;
@@ -96,4 +103,5 @@ pub use settings::{
     ClusterSettings, Consistency, Encryption, Kind, PoolOverride, PoolSettings, PrimaryReads,
     ServerEncryption, Settings,
 };
+pub use usage::{Usage, UsageTracker};
 pub use verifiers::Source;

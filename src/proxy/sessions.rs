@@ -3,19 +3,20 @@
 //! The lock is taken where a session begins and ends, where a query is cancelled and where a primary
 //! changes: never while a query passes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::task::AtomicWaker;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use crate::account::{Account, Note, Who};
+use crate::admin::{ClientId, ClientInfo, Filter, truncate_name};
 use crate::opening::Key;
 use crate::refusal::Refusal;
 use crate::scram::same;
@@ -45,6 +46,8 @@ pub(crate) struct Control {
     orders: AtomicU8,
     waker: AtomicWaker,
     cancelled: Notify,
+    /// Whether an administrator has terminated the session.
+    killed: AtomicBool,
     /// How it is.
     pub(crate) note: Note,
 }
@@ -79,7 +82,13 @@ impl Control {
 
     /// The error with which the session ends after [`order::END`].
     pub(crate) fn end_reason(&self) -> Refusal {
-        Refusal::ending()
+        if !self.killed.load(Ordering::SeqCst) {
+            return Refusal::ending();
+        }
+        // The same words as for `pg_terminate_backend`, which applications may look for.
+        let message = "terminating connection due to administrator command".to_owned();
+        let hint = "An administrator ended this connection with `hactl proxy kill`.".to_owned();
+        Refusal { message, hint, ..Refusal::ending() }
     }
 
     /// The query was cancelled, or there was none.
@@ -89,10 +98,36 @@ impl Control {
 }
 
 struct Entry {
+    id: ClientId,
     secret: Vec<u8>,
     cluster: Arc<str>,
     who: Who,
+    client_port: u16,
+    database: Box<str>,
+    opened: Instant,
     control: Arc<Control>,
+}
+
+impl Entry {
+    /// Leaves out what only the pools know.
+    fn info(&self, key_pid: u32) -> ClientInfo {
+        let note = &self.control.note;
+        let (state, state_age) = note.state();
+        ClientInfo {
+            id: self.id,
+            key_pid,
+            who: self.who.clone(),
+            client_port: self.client_port,
+            database: self.database.to_string(),
+            age: self.opened.elapsed(),
+            state,
+            state_age,
+            pooled: false,
+            pinned: false,
+            bound: note.read().1,
+            backend: note.attached_backend(),
+        }
+    }
 }
 
 #[derive(Default)]
@@ -182,6 +217,30 @@ impl Sessions {
         let mut inner = self.lock();
         inner.ending = true;
         inner.open.values().for_each(|entry| entry.control.order(order::END));
+    }
+
+    /// The sessions of a cluster that match the filter's user, database and client ID.
+    pub(crate) fn list(&self, cluster: &str, filter: &Filter) -> Vec<ClientInfo> {
+        let matches = |entry: &Entry| {
+            *entry.cluster == *cluster
+                && filter.client.is_none_or(|id| id == entry.id)
+                && filter.matches_login(&entry.who.user, &entry.database)
+        };
+        let inner = self.lock();
+        let open = inner.open.iter().filter(|(_, entry)| matches(entry));
+        open.map(|(pid, entry)| entry.info(*pid)).collect()
+    }
+
+    /// Terminates these sessions on behalf of an administrator.
+    pub(crate) fn kill(&self, ids: &BTreeSet<ClientId>) {
+        let inner = self.lock();
+        for Entry { control, .. } in inner.open.values().filter(|entry| ids.contains(&entry.id)) {
+            control.killed.store(true, Ordering::SeqCst);
+            // PostgreSQL does not notice a closed connection while it runs a statement. A waiting client has none
+            // there, and would be told of the cancellation instead of the termination.
+            let cancel = if control.note.is_waiting() { 0 } else { order::CANCEL };
+            control.order(cancel | order::END);
+        }
     }
 
     /// What is to be told of the clients of a cluster.
@@ -289,12 +348,13 @@ impl Connected {
         secret_bytes: usize,
         mut backend_pid: Option<u32>,
     ) -> Result<Open, Refusal> {
-        let (user, application) = (user.to_owned(), application.to_owned());
+        let (user, application) = (truncate_name(user).into(), truncate_name(application).into());
         let who = Who { port, user, application, address: self.address };
         let mut random = vec![0; 4 + secret_bytes];
+        let mut id = ClientId([0; 6]);
         let control = Arc::new(Control::default());
         let (pid, secret) = loop {
-            if let Err(error) = getrandom::fill(&mut random) {
+            if let Err(error) = getrandom::fill(&mut random).and(getrandom::fill(&mut id.0)) {
                 return Err(Refusal::nobody(format!(
                     "the system gives no random numbers: {error}"
                 )));
@@ -311,10 +371,18 @@ impl Connected {
             if inner.ending {
                 return Err(Refusal::ending());
             }
-            let (secret, cluster, who) = (secret.to_vec(), cluster.clone(), who.clone());
-            let entry = Entry { secret: secret.clone(), cluster, who, control: control.clone() };
+            let entry = Entry {
+                id,
+                secret: secret.to_vec(),
+                cluster: cluster.clone(),
+                who,
+                client_port: self.client_port,
+                database: truncate_name(&self.database).into(),
+                opened: Instant::now(),
+                control: control.clone(),
+            };
             inner.open.insert(pid, entry);
-            break (pid, secret);
+            break (pid, secret.to_vec());
         };
         Ok(Open { sessions: self.sessions.clone(), key: Key { pid, secret }, control })
     }

@@ -1,0 +1,220 @@
+//! Administration of a running proxy: lists its clients and pools, terminates clients, and pauses databases.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::str::FromStr;
+use std::time::Duration;
+
+use crate::account::{Ledger, Who};
+use crate::place::Place;
+use crate::pool::{PoolInfo, ServerState};
+use crate::settings::Consistency;
+
+/// PostgreSQL truncates names to this many bytes (`NAMEDATALEN` - 1).
+pub const NAME_BYTES_MAX: usize = 63;
+
+/// Identifies a client connection among all proxies. It is random, so it is not reused as process IDs are.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ClientId(pub(crate) [u8; 6]);
+
+/// The text is not a [`ClientId`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("a client ID has 12 hexadecimal digits, as in the output of `hactl proxy clients`")]
+pub struct InvalidClientId;
+
+impl fmt::Display for ClientId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+    }
+}
+
+impl FromStr for ClientId {
+    type Err = InvalidClientId;
+
+    fn from_str(text: &str) -> Result<Self, InvalidClientId> {
+        if text.len() != 12 || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+            return Err(InvalidClientId);
+        }
+        let number = u64::from_str_radix(text, 16).map_err(|_| InvalidClientId)?;
+        let [_, _, bytes @ ..] = number.to_be_bytes();
+        Ok(Self(bytes))
+    }
+}
+
+/// Selects clients or pools. Every field that is set has to match.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Filter {
+    /// The user.
+    pub user: Option<String>,
+    /// The database.
+    pub database: Option<String>,
+    /// One client.
+    pub client: Option<ClientId>,
+    /// The process ID of a backend, as in `pg_stat_activity`.
+    pub backend_pid: Option<u32>,
+}
+
+impl Filter {
+    /// Selects everything in one database.
+    pub fn database(name: &str) -> Self {
+        Self { database: Some(name.to_owned()), ..Self::default() }
+    }
+
+    pub(crate) fn matches_login(&self, user: &str, database: &str) -> bool {
+        self.user.as_ref().is_none_or(|wanted| wanted == user)
+            && self.database.as_ref().is_none_or(|wanted| wanted == database)
+    }
+}
+
+/// A client that has logged in.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ClientInfo {
+    /// Its ID.
+    pub id: ClientId,
+    /// The process ID in its cancel key, by which [`crate::ServerInfo::client`] refers to it.
+    pub key_pid: u32,
+    /// Its user, application, address, and the port of the proxy that it uses.
+    pub who: Who,
+    /// Its TCP port; 0 behind a load balancer.
+    pub client_port: u16,
+    /// Its database.
+    pub database: String,
+    /// Time since it logged in.
+    pub age: Duration,
+    /// What it is doing.
+    pub state: ClientState,
+    /// Time since it became active or began to wait; zero if it is idle.
+    pub state_age: Duration,
+    /// Whether it uses transaction pooling.
+    pub pooled: bool,
+    /// Whether its session state keeps a pooled connection from other clients.
+    pub pinned: bool,
+    /// Why it cannot move to another server.
+    pub bound: Option<String>,
+    /// The `host:port` of the server and the process ID of the backend that it is attached to.
+    pub backend: Option<(String, u32)>,
+}
+
+/// What a client is doing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ClientState {
+    /// It is outside a transaction.
+    Idle,
+    /// It runs a statement or has an open transaction.
+    Active,
+    /// It waits for a server connection.
+    Waiting,
+}
+
+impl Ledger {
+    fn place(&self, cluster: &str) -> Option<&Place> {
+        self.places.iter().map(|place| &**place).find(|place| *place.name == *cluster)
+    }
+
+    /// The names of the clusters that the proxy serves.
+    pub fn clusters(&self) -> Vec<String> {
+        self.places.iter().map(|place| place.name.to_string()).collect()
+    }
+
+    /// The names of a cluster's members by their `host:port`.
+    pub fn members(&self, cluster: &str) -> BTreeMap<String, String> {
+        let Some(now) = self.place(cluster).map(Place::now) else { return BTreeMap::new() };
+        now.cluster.servers().map(|server| (server.address.clone(), server.name.clone())).collect()
+    }
+
+    /// The matching clients on all ports of a cluster, oldest first.
+    pub fn clients(&self, cluster: &str, filter: &Filter) -> Vec<ClientInfo> {
+        let Some(place) = self.place(cluster) else { return Vec::new() };
+        let pools = self.pools.list(cluster);
+        let servers = pools.iter().flat_map(|pool| pool.servers.iter().map(move |s| (pool, s)));
+        let pinned: BTreeSet<u32> = servers
+            .clone()
+            .filter(|(_, server)| server.state == ServerState::Pinned)
+            .filter_map(|(_, server)| server.client)
+            .collect();
+        let pooled: BTreeSet<(&str, u32)> =
+            servers.map(|(pool, server)| (pool.address.as_str(), server.pid)).collect();
+
+        let mut clients = self.sessions.list(cluster, filter);
+        for client in &mut clients {
+            let port_is_pooled = match client.who.port {
+                "rw" => false,
+                "ro" => place.settings.consistency == Consistency::User,
+                _ => true,
+            };
+            // A client that the proxy cannot log in for has a dedicated connection on any port.
+            let backend = client.backend.as_ref().map(|(address, pid)| (address.as_str(), *pid));
+            client.pooled = port_is_pooled && backend.is_none_or(|b| pooled.contains(&b));
+            client.pinned = pinned.contains(&client.key_pid);
+        }
+        if let Some(wanted) = filter.backend_pid {
+            clients.retain(|client| client.backend.as_ref().is_some_and(|(_, pid)| *pid == wanted));
+        }
+        clients.sort_by_key(|client| std::cmp::Reverse(client.age));
+        clients
+    }
+
+    /// The pools of a cluster that match the filter's user and database.
+    pub fn pools(&self, cluster: &str, filter: &Filter) -> Vec<PoolInfo> {
+        let mut pools = self.pools.list(cluster);
+        pools.retain(|pool| filter.matches_login(&pool.user, &pool.database));
+        pools
+    }
+
+    /// Terminates the matching clients with SQLSTATE 57P01 and cancels their statements. Returns their IDs. They
+    /// disappear from [`Self::clients`] once they have disconnected.
+    pub fn kill(&self, cluster: &str, filter: &Filter) -> BTreeSet<ClientId> {
+        let ids = self.clients(cluster, filter).iter().map(|client| client.id).collect();
+        self.sessions.kill(&ids);
+        ids
+    }
+
+    /// Closes the pooled connections that match the filter's user and database, each as soon as it is outside a
+    /// transaction and not pinned. Returns how many there are.
+    pub fn reconnect(&self, cluster: &str, filter: &Filter) -> usize {
+        self.pools.reconnect(cluster, filter.user.as_deref(), filter.database.as_deref())
+    }
+
+    /// Makes new transactions of a database's pooled clients wait, and closes its pooled connections.
+    pub fn pause(&self, cluster: &str, database: &str) {
+        self.pools.pause(cluster, database);
+    }
+
+    /// Ends a pause.
+    pub fn resume(&self, cluster: &str, database: &str) {
+        self.pools.resume(cluster, database);
+    }
+
+    /// The paused databases of a cluster.
+    pub fn paused(&self, cluster: &str) -> Vec<String> {
+        self.pools.paused(cluster)
+    }
+}
+
+/// Truncates a name from a startup message as PostgreSQL does, at a character boundary.
+pub fn truncate_name(name: &str) -> &str {
+    let mut ends = (0..=name.len().min(NAME_BYTES_MAX)).rev();
+    ends.find_map(|end| name.get(..end)).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn client_id_round_trips_and_rejects_other_text() {
+        let id = ClientId([0, 1, 0xab, 3, 4, 0xff]);
+        assert_eq!(id.to_string(), "0001ab0304ff");
+        assert_eq!("0001AB0304ff".parse(), Ok(id));
+        for bad in ["", "1234", "+001ab0304ff", "0001ab0304fg", "0001ab0304ff0", "ääääää"] {
+            assert_eq!(bad.parse::<ClientId>(), Err(InvalidClientId), "{bad}");
+        }
+    }
+
+    #[test]
+    fn names_are_truncated_at_a_character_boundary() {
+        assert_eq!(truncate_name("app"), "app");
+        assert_eq!(truncate_name(&"x".repeat(5000)).len(), 63);
+        assert_eq!(truncate_name(&"ä".repeat(40)), "ä".repeat(31));
+    }
+}
