@@ -18,6 +18,7 @@ use crate::account::count;
 use crate::frames::HEAD;
 use crate::login::{self, Failure, Role};
 use crate::place::Now;
+use crate::protocol::backend;
 use crate::refusal::{Refusal, field};
 use crate::relay::{Loss, ask, fail};
 use crate::session::{At, Baggage, Port, Session, nobody};
@@ -36,11 +37,21 @@ const ARRIVE: Duration = Duration::from_secs(10);
 /// says that it ends the session. `None` where it has ended, and the client was told.
 pub(crate) async fn go_on(mut session: Session, port: &Port, is_over: bool) -> Option<Session> {
     session.open.control.note.needs_primary(false);
+    let words = session.relay.last_words().to_vec();
+    // PostgreSQL sends no error when it terminates a backend that waits for standbys.
+    let may_have_committed = !is_over && words.is_empty() && session.relay.may_commit();
+    if may_have_committed {
+        session.relay.guard.backend_lost();
+    }
     if session.relay.talk.has_left() {
         session.relay.end(&[]).await;
         return None;
     }
-    let words = session.relay.last_words().to_vec();
+    let is_on_primary = session.at.epoch.is_some() && !session.replicates;
+    if session.relay.withholds_replies() || (may_have_committed && is_on_primary) {
+        end_with_unknown_outcome(session, port).await;
+        return None;
+    }
     let said = words.get(HEAD..).and_then(|body| field(body, b'C')).unwrap_or_default().to_owned();
     let ends_all = matches!(said.as_str(), "" | "57P01" | "57P02");
     let obstacle = obstacle(&session, port);
@@ -48,25 +59,38 @@ pub(crate) async fn go_on(mut session: Session, port: &Port, is_over: bool) -> O
         end(session, port, words, obstacle.filter(|_| is_over)).await;
         return None;
     };
-    if !is_over {
-        // A primary that stops was to hand over, or its epoch ends now. Whoever said nothing has died.
-        let patience = if said.is_empty() { port.wait } else { NEWS };
-        let goes = |now: &Now| (now.cluster.handover || now.cluster.is_over(epoch)).then_some(());
-        let news = tokio::select! {
-            news = port.place.find(Instant::now() + patience, goes) => news,
+    let loss = session.relay.loss();
+    let stops = |now: &Now| (now.cluster.handover || now.cluster.is_over(epoch)).then_some(());
+    let is_unexplained = !is_over && stops(&port.place.now()).is_none();
+    if is_unexplained && loss.is_none() && !words.is_empty() {
+        end(session, port, words, None).await;
+        return None;
+    }
+    if is_unexplained && loss.is_some() {
+        // A primary that stops was to hand over, or its epoch ends now. One that sent no error has crashed.
+        let deadline = Instant::now() + if said.is_empty() { port.wait } else { NEWS };
+        let is_terminated = async {
+            match &session.baggage {
+                Some(baggage) if said == "57P01" => {
+                    accepts_logins(port, &session.at.address, baggage).await
+                }
+                _ => false,
+            }
+        };
+        let moves = tokio::select! {
+            news = port.place.find(deadline, stops) => news.is_some(),
+            true = is_terminated => false,
             () = session.relay.client_gone() => return None,
         };
-        if news.is_none() {
-            count(&port.place.counts.ended);
-            session.relay.end(&words).await;
+        if !moves {
+            let is_cut_off = words.is_empty() && port.place.now().cluster.cut_off;
+            let words = if is_cut_off { nobody(port, None).encode() } else { words };
+            end(session, port, words, None).await;
             return None;
         }
     }
-    let Some(loss) = session.relay.loss() else {
-        let name = &session.at.name;
-        let text = format!("{name} is gone, and nobody can say what became of the last statement");
-        count(&port.place.counts.ended);
-        session.relay.end(&Refusal::unknown(text).encode()).await;
+    let Some(loss) = loss else {
+        end_with_unknown_outcome(session, port).await;
         return None;
     };
     if obstacle.is_some() {
@@ -91,6 +115,21 @@ pub(crate) async fn go_on(mut session: Session, port: &Port, is_over: bool) -> O
     }
 }
 
+/// Whether a server is running normally. One that shuts down refuses logins before it terminates its backends.
+async fn accepts_logins(port: &Port, address: &str, baggage: &Baggage) -> bool {
+    let Ok(mut server) = port.reach.begin(address, &baggage.start).await else { return false };
+    match server.message().await {
+        Ok((backend::ERROR_RESPONSE, error)) => field(&error[HEAD..], b'C') != Some("57P03"),
+        first => first.is_ok(),
+    }
+}
+
+async fn end_with_unknown_outcome(session: Session, port: &Port) {
+    let name = &session.at.name;
+    let text = format!("lost the session on {name}; the outcome of the last statement is unknown");
+    end(session, port, Refusal::unknown(text).encode(), None).await;
+}
+
 /// What is known to keep a session from going on elsewhere.
 pub(crate) fn bound<'a>(session: &'a Session, port: &Port) -> Option<&'a str> {
     let Some(baggage) = &session.baggage else {
@@ -100,15 +139,17 @@ pub(crate) fn bound<'a>(session: &'a Session, port: &Port) -> Option<&'a str> {
         });
     };
     let pinned = session.relay.trace.as_ref().and_then(|trace| trace.pinned);
-    pinned.or_else(|| baggage.state.as_ref()?.pinned.as_deref())
+    match &baggage.state {
+        Some(state) => pinned.or(state.pinned.as_deref()),
+        None => pinned.or(Some("the query for its state has failed")),
+    }
 }
 
 /// What keeps a session from going on elsewhere now.
 fn obstacle(session: &Session, port: &Port) -> Option<String> {
-    let is_known = session.baggage.as_ref().is_none_or(|baggage| baggage.state.is_some());
     match bound(session, port) {
         Some(why) => Some(why.to_owned()),
-        None if is_known && !session.relay.is_touched() => None,
+        None if !session.relay.is_touched() => None,
         None => Some("there was no time to ask what it has".to_owned()),
     }
 }
@@ -159,6 +200,7 @@ async fn arrive(session: &mut Session, port: &Port, loss: Loss) -> Result<(), Op
                 session.key = entered.key;
                 let (name, address) = (server.name, server.address);
                 session.at = At { name, address, epoch: Some(epoch), _seat: None };
+                session.attached();
                 return Ok(());
             }
             Err(Failure::Elsewhere(why)) => {

@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use tracing::info;
 
 use crate::account::Counts;
+use crate::commit_guard::ReplyGate;
 use crate::neighbours::Company;
 use crate::opening::Start;
 use crate::positions::{Positions, Sight};
@@ -44,7 +45,12 @@ pub(crate) struct Now {
 impl Now {
     /// The primary, if it takes writes and is not about to stop.
     pub(crate) fn primary(&self) -> Option<&Server> {
-        self.cluster.primary.as_ref().filter(|_| !self.cluster.ended && self.gate.is_none())
+        self.cluster.primary.as_ref().filter(|_| !self.cluster.ended && !self.holds_statements())
+    }
+
+    /// Whether new transactions on the primary have to wait.
+    pub(crate) fn holds_statements(&self) -> bool {
+        self.gate.is_some() || self.cluster.cut_off
     }
 }
 
@@ -63,6 +69,8 @@ pub(crate) struct Place {
     /// How far its servers are.
     pub(crate) positions: Positions,
     pub(crate) company: Company,
+    /// Holds the primary's replies while they could show a commit that a failover would lose.
+    pub(crate) replies: ReplyGate,
     /// See [`crate::Account::drained`].
     pub(crate) drained: Mutex<Option<u64>>,
     now: watch::Sender<Arc<Now>>,
@@ -89,6 +97,7 @@ impl Place {
             now,
             busy,
             company: Company::default(),
+            replies: ReplyGate::default(),
             drained: Mutex::default(),
             sights: Mutex::default(),
         }
@@ -157,7 +166,9 @@ impl Place {
     pub(crate) fn reader(self: &Arc<Self>, now: &Now, tried: &[String]) -> Option<Reader> {
         let mut busy = self.busy();
         let count = |address: &str| busy.get(address).copied().unwrap_or_default();
-        let server = now.cluster.reader(&self.settings, count, tried)?.clone();
+        let cut_off = now.cluster.primary.iter().filter(|_| now.cluster.cut_off);
+        let excluded: Vec<_> = tried.iter().chain(cut_off.map(|p| &p.address)).cloned().collect();
+        let server = now.cluster.reader(&self.settings, count, &excluded)?.clone();
         *busy.entry(server.address.clone()).or_default() += 1;
         let is_primary = now.cluster.primary.as_ref() == Some(&server);
         let epoch = is_primary.then_some(now.cluster.epoch);
@@ -171,7 +182,7 @@ impl Place {
         if before.cluster == cluster && before.gate == gate {
             return false;
         }
-        let state = |c: &Cluster| (c.epoch, c.ended);
+        let state = |c: &Cluster| (c.epoch, c.ended, c.cut_off);
         let told = state(&before.cluster) != state(&cluster)
             || before.cluster.primary != cluster.primary
             || before.gate != gate;
@@ -182,8 +193,12 @@ impl Place {
                 epoch = cluster.epoch,
                 primary = primary.map_or("none", |p| p.name.as_str()),
                 waits = gate.is_some(),
+                cut_off = cluster.cut_off,
                 "the way to the primary"
             );
+        }
+        if told {
+            self.replies.follow(&cluster);
         }
         self.now.send_replace(Arc::new(Now { cluster, gate }));
         told

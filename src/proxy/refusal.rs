@@ -90,7 +90,7 @@ impl Refusal {
 
     /// Nobody can say whether something was committed.
     pub(crate) fn unknown(message: String) -> Self {
-        let hint = "Look whether it was carried out before you repeat it.";
+        let hint = "Check whether it was committed before you repeat it.";
         Self::new("08007", message, hint)
     }
 

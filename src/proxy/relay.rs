@@ -12,10 +12,13 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 
+use crate::commit_guard::{CommitGuard, inspects};
 use crate::flow::{BUFFER, Backlog, read};
 use crate::frames::{self, Frames, HEAD, Verdict, WHOLE_MAX, message};
 use crate::login::columns;
+use crate::own_query::{OwnQuery, Progress};
 use crate::positions::Sight;
+use crate::protocol::backend;
 use crate::refusal::{Refusal, field};
 use crate::sessions::{Control, lock, order};
 use crate::stream::Stream;
@@ -27,12 +30,12 @@ use crate::wire::{Wire, farewell};
 pub(crate) type Row = Vec<Option<Vec<u8>>>;
 
 /// Longest message of such an answer, in bytes: the text of a prepared statement is in one.
-const ANSWER_MAX: usize = 64 * 1024 * 1024;
-/// Longest wait for such an answer.
-const ASK: Duration = Duration::from_secs(5);
+pub(crate) const ANSWER_MAX: usize = 64 * 1024 * 1024;
+/// Time limit for the rest of a batch that is refused.
+const REFUSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What ends the mere passing on of bytes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug)]
 pub(crate) enum Event {
     /// The session is told something: see [`crate::sessions::order`].
     Orders(u8),
@@ -48,6 +51,10 @@ pub(crate) enum Event {
     Touched,
     /// It rests, and the question [is due](Relay::is_due).
     Rests,
+    /// The state query is complete; `None` if it failed.
+    State(Option<Vec<Row>>),
+    /// Replies were held for too long: the session ends with this error.
+    HeldTooLong(Box<Refusal>),
     /// The client does not keep to the protocol.
     Broken,
 }
@@ -121,6 +128,22 @@ impl Way {
         matters: impl Fn(u8) -> bool,
         see: impl FnMut(u8, &[u8], bool) -> Verdict,
     ) -> Poll<Result<(), End>> {
+        let length = ready!(self.receive(cx, (from, to), buffer, matters, see))?;
+        if length > 0 && self.backlog.send(&buffer[..length], to, cx).is_err() {
+            return Poll::Ready(Err(End::Sink));
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    /// Reads into `buffer` once the backlog is sent. Returns how many bytes are to be passed on.
+    fn receive(
+        &mut self,
+        cx: &mut Context<'_>,
+        (from, to): (&mut Stream, &mut Stream),
+        buffer: &mut [u8],
+        matters: impl Fn(u8) -> bool,
+        see: impl FnMut(u8, &[u8], bool) -> Verdict,
+    ) -> Poll<Result<usize, End>> {
         if ready!(self.backlog.flush(to, cx)).is_err() {
             return Poll::Ready(Err(End::Sink));
         }
@@ -139,17 +162,21 @@ impl Way {
         let Ok(passes) = self.frames.scan(bytes, matters, see) else {
             return Poll::Ready(Err(End::Broken));
         };
-        let (now, later) = bytes.split_at(passes);
-        self.begun = later.to_vec();
-        if !now.is_empty() && self.backlog.send(now, to, cx).is_err() {
-            return Poll::Ready(Err(End::Sink));
-        }
-        Poll::Ready(Ok(()))
+        self.begun = bytes[passes..].to_vec();
+        Poll::Ready(Ok(passes))
     }
 }
 
+/// What the client has missed while the guard holds messages.
+#[derive(Debug, Clone, Copy, Default)]
+struct Withheld {
+    /// They answer a request.
+    has_replies: bool,
+    /// The client has the beginning of the first one.
+    splits_message: bool,
+}
+
 /// A session that works.
-#[derive(Debug)]
 pub(crate) struct Relay {
     client: Stream,
     server: Stream,
@@ -171,12 +198,21 @@ pub(crate) struct Relay {
     is_lost: bool,
     /// Whether what the client has begun to say was cancelled before a server heard of it.
     is_cancelled: bool,
+    pub(crate) guard: CommitGuard,
+    withheld: Withheld,
+    /// The client's next statement waits for it.
+    own_query: Option<Box<OwnQuery>>,
     control: Arc<Control>,
 }
 
 impl Relay {
     /// After a login that both sides have finished.
-    pub(crate) fn new(client: Wire, server: Wire, control: Arc<Control>) -> Self {
+    pub(crate) fn new(
+        client: Wire,
+        server: Wire,
+        guard: CommitGuard,
+        control: Arc<Control>,
+    ) -> Self {
         let (up, down) = (Way::after(client.rest), Way::after(server.rest));
         let (client, server) = (client.stream, server.stream);
         let (talk, trace) = (Talk::default(), None);
@@ -194,6 +230,9 @@ impl Relay {
             is_due: false,
             is_told,
             is_lost,
+            guard,
+            withheld: Withheld::default(),
+            own_query: None,
             control,
         }
     }
@@ -209,36 +248,26 @@ impl Relay {
             orders => return Poll::Ready(Event::Orders(orders)),
         }
         loop {
-            let Self { client, server, down, talk, trace, sight, .. } = self;
-            let (mut ends, moves) = (false, trace.is_some());
-            let see = |tag, body: &[u8], _| {
-                // To somebody who has asked nothing it can only say that it ends the session.
-                let ends_it = || !talk.is_busy() || field(body, b'V') == Some("FATAL");
-                if tag == b'E' && moves && ends_it() {
-                    ends = true;
-                    return Verdict::Stop;
-                }
-                talk.received(tag, body);
-                // Before the client hears of it, and asks by another session.
-                if let (Some(sight), b'C' | b'Z') = (&sight, tag) {
-                    lock(sight).was_at_primary();
-                }
-                if !talk.is_busy()
-                    && let Some(trace) = trace
-                {
-                    trace.answered(talk.is_within());
-                }
-                Verdict::Pass
+            let replies = match self.own_query {
+                None => self.pass_replies(cx, buffer),
+                Some(_) => self.read_own_answer(cx, buffer),
             };
-            let matters = |tag| matches!(tag, b'Z' | b'E');
-            let answered = match down.pass(cx, (server, client), buffer, matters, see) {
-                Poll::Ready(Err(End::Sink)) => return Poll::Ready(Event::ClientGone),
-                Poll::Ready(Err(_)) => return Poll::Ready(Event::ServerGone),
-                Poll::Ready(Ok(())) if ends => return Poll::Ready(Event::ServerEnds),
+            let mut answered = match replies {
+                Poll::Ready(Err(event)) => return Poll::Ready(event),
                 Poll::Ready(Ok(())) => true,
                 Poll::Pending => false,
             };
-            if self.is_due && self.rests() && !self.talk.has_left() {
+            if let Poll::Ready(released) = self.guard.poll_release(cx) {
+                let released = match released {
+                    Ok(released) => released,
+                    Err(refusal) => return Poll::Ready(Event::HeldTooLong(Box::new(refusal))),
+                };
+                (self.withheld, answered) = (Withheld::default(), true);
+                if self.down.backlog.send(&released, &mut self.client, cx).is_err() {
+                    return Poll::Ready(Event::ClientGone);
+                }
+            }
+            if self.is_due && self.can_run_own_query() {
                 return Poll::Ready(Event::Rests);
             }
             if self.waits()
@@ -246,7 +275,8 @@ impl Relay {
             {
                 return Poll::Ready(Event::ClientGone);
             }
-            let asked = !self.waits() && !self.up.is_closed && {
+            let moves = self.trace.is_some();
+            let asked = !self.waits() && !self.up.is_closed && self.own_query.is_none() && {
                 let Self { client, server, up, talk, trace, is_lost, is_cancelled, .. } = self;
                 let mut refused = false;
                 let see = |tag, body: &[u8], is_whole| {
@@ -287,6 +317,96 @@ impl Relay {
         }
     }
 
+    /// Passes the server's messages on to the client, or to the guard.
+    fn pass_replies(&mut self, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<Result<(), Event>> {
+        let Self { client, server, down, talk, trace, sight, guard, .. } = self;
+        if guard.is_full() {
+            return Poll::Pending;
+        }
+        let mut kind = Withheld { has_replies: false, splits_message: !down.frames.is_between() };
+        let (mut ends, moves) = (false, trace.is_some());
+        let see = |tag, body: &[u8], _| {
+            // An error that answers no request can only end the session.
+            let ends_it = || (moves && !talk.is_busy()) || field(body, b'V') == Some("FATAL");
+            if tag == backend::ERROR_RESPONSE && ends_it() {
+                ends = true;
+                return Verdict::Stop;
+            }
+            talk.received(tag, body);
+            use backend::{NOTICE_RESPONSE, NOTIFICATION_RESPONSE, PARAMETER_STATUS};
+            kind.has_replies |=
+                !matches!(tag, NOTICE_RESPONSE | NOTIFICATION_RESPONSE | PARAMETER_STATUS);
+            guard.observe(tag, body);
+            // Before the client hears of it, and asks by another session.
+            if let (Some(sight), backend::COMMAND_COMPLETE | backend::READY_FOR_QUERY) =
+                (&sight, tag)
+            {
+                lock(sight).was_at_primary();
+            }
+            if !talk.is_busy() {
+                guard.settle();
+                trace.iter_mut().for_each(|trace| trace.answered(talk.is_within()));
+            }
+            Verdict::Pass
+        };
+        let length = match ready!(down.receive(cx, (server, client), buffer, inspects, see)) {
+            Ok(length) => length,
+            Err(End::Sink) => return Poll::Ready(Err(Event::ClientGone)),
+            Err(_) => return Poll::Ready(Err(Event::ServerGone)),
+        };
+        self.deliver(&buffer[..length], kind, cx)?;
+        Poll::Ready(if ends { Err(Event::ServerEnds) } else { Ok(()) })
+    }
+
+    fn deliver(&mut self, bytes: &[u8], kind: Withheld, cx: &mut Context<'_>) -> Result<(), Event> {
+        if bytes.is_empty() {
+            return Ok(());
+        }
+        let is_first = !self.guard.is_holding();
+        if self.guard.intercept(bytes) {
+            self.withheld.has_replies |= kind.has_replies;
+            self.withheld.splits_message |= is_first && kind.splits_message;
+            return Ok(());
+        }
+        self.down.backlog.send(bytes, &mut self.client, cx).map_err(|_| Event::ClientGone)
+    }
+
+    /// Sends the rest of the proxy's own query, and reads its answer.
+    fn read_own_answer(
+        &mut self,
+        cx: &mut Context<'_>,
+        buffer: &mut [u8],
+    ) -> Poll<Result<(), Event>> {
+        let Some(query) = &mut self.own_query else { return Poll::Pending };
+        // A failed write shows when the connection is read, after the server's last error.
+        let _ = self.up.backlog.flush(&mut self.server, cx);
+        if let Poll::Ready(Err(_)) = self.down.backlog.flush(&mut self.client, cx) {
+            return Poll::Ready(Err(Event::ClientGone));
+        }
+        let read = ready!(read(&mut self.server, cx, &mut buffer[..WHOLE_MAX]));
+        query.unread.extend_from_slice(&buffer[..read.map_err(|_| Event::ServerGone)?]);
+        let mut for_client = Vec::new();
+        let progress = query.advance(&mut for_client).map_err(|_| Event::ServerGone)?;
+        self.deliver(&for_client, Withheld::default(), cx)?;
+        let result = match progress {
+            Progress::Incomplete => return Poll::Ready(Ok(())),
+            Progress::Send(messages) => {
+                self.up.backlog.bytes.extend(messages);
+                return Poll::Ready(Ok(()));
+            }
+            Progress::Fatal => Err(Event::ServerEnds),
+            Progress::BarrierComplete => Ok(()),
+            Progress::State(rows) => {
+                self.trace.iter_mut().for_each(|trace| trace.is_touched = false);
+                (self.is_told, self.is_due) = (false, false);
+                Err(Event::State(rows))
+            }
+        };
+        self.down.begun = self.own_query.take().map(|query| query.unread).unwrap_or_default();
+        self.down.is_new = !self.down.begun.is_empty();
+        Poll::Ready(result)
+    }
+
     /// Whether the session may have something that the server was not asked for.
     pub(crate) fn is_touched(&self) -> bool {
         self.trace.as_ref().is_some_and(|trace| trace.is_touched)
@@ -297,22 +417,39 @@ impl Relay {
         self.talk.is_idle() && self.up.is_between() && self.down.is_between()
     }
 
-    /// Asks the server something of the proxy's own, while the session rests. It will say `answers` times that it
-    /// is ready. What it says beside that is for the client. `None` where it refuses.
-    pub(crate) async fn ask(
-        &mut self,
-        messages: &[u8],
-        answers: usize,
-    ) -> std::io::Result<Option<Vec<Row>>> {
-        let mut server =
-            Wire { stream: &mut self.server, rest: std::mem::take(&mut self.down.begun) };
-        let aside = &mut self.down.backlog.bytes;
-        let asked = timeout(ASK, ask(&mut server, messages, answers, aside)).await;
-        (self.down.is_new, self.down.begun) = (!server.rest.is_empty(), server.rest);
-        if let Some(trace) = &mut self.trace {
-            (trace.is_touched, self.is_told, self.is_due) = (false, false, false);
+    fn can_run_own_query(&self) -> bool {
+        self.rests() && !self.talk.has_left() && self.own_query.is_none()
+    }
+
+    fn start_own_query(&mut self, mut query: OwnQuery, messages: Vec<u8>) {
+        (query.unread, self.down.is_new) = (std::mem::take(&mut self.down.begun), false);
+        (self.own_query, self.up.backlog) = (Some(Box::new(query)), Backlog::of(messages));
+    }
+
+    /// Starts the state query, after [`Event::Rests`]. [`Event::State`] has the result.
+    pub(crate) fn query_state(&mut self, messages: Vec<u8>) {
+        self.start_own_query(OwnQuery::state(&messages), messages);
+    }
+
+    /// Runs a barrier on the session's connection, if that is idle and the guard needs one.
+    pub(crate) fn offer_barrier(&mut self) {
+        if self.can_run_own_query()
+            && let Some(barrier) = self.guard.take_barrier()
+        {
+            let messages = barrier.messages();
+            self.start_own_query(OwnQuery::barrier(barrier), messages);
         }
-        asked.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into()))
+    }
+
+    /// Whether an outstanding request may commit.
+    pub(crate) fn may_commit(&self) -> bool {
+        let may_end_block = self.trace.as_ref().is_none_or(|trace| trace.may_commit);
+        self.talk.is_busy() && (may_end_block || !self.talk.is_within())
+    }
+
+    /// Whether the server has answered a request, and the client has not been told.
+    pub(crate) fn withholds_replies(&self) -> bool {
+        self.withheld.has_replies || self.withheld.splits_message
     }
 
     /// The error by which the server ends the session, which the client has not seen; empty where there is none.
@@ -327,6 +464,10 @@ impl Relay {
     /// transaction, and the client is told so: at once for what it has asked, else when it goes on with it.
     pub(crate) fn go_on(&mut self, server: Wire, mut news: Vec<u8>, loss: Loss) {
         self.server = server.stream;
+        self.guard.discard_held();
+        if self.own_query.take().is_some() {
+            self.up.backlog = Backlog::default();
+        }
         if let Loss::Transaction { awaited } = loss {
             (0..awaited).for_each(|_| news.extend(lost()));
             (self.talk, self.is_lost) = (Talk::failed(), awaited == 0);
@@ -339,6 +480,9 @@ impl Relay {
 
     /// What the client loses with its server; `None` where nobody can say that.
     pub(crate) fn loss(&self) -> Option<Loss> {
+        if self.withholds_replies() {
+            return None;
+        }
         if self.rests() {
             return Some(Loss::Nothing);
         }
@@ -369,7 +513,7 @@ impl Relay {
                 }
             }
         };
-        let told = timeout(ASK, refuse).await;
+        let told = timeout(REFUSE_TIMEOUT, refuse).await;
         (self.up.is_new, self.up.begun) = (!client.rest.is_empty(), client.rest);
         self.is_lost &= !told.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into()))?;
         Ok(())
@@ -377,6 +521,9 @@ impl Relay {
 
     /// Cancels the query, or the batch, that a client has sent between two transactions and no server has heard of.
     pub(crate) async fn cancel_waiting(&mut self) {
+        if self.withholds_replies() {
+            return self.guard.cancel_held();
+        }
         if !self.rests() {
             return;
         }
@@ -426,11 +573,15 @@ impl Relay {
 
     /// Leaves the server, and ends the session; tells the client why, where there is something to tell.
     pub(crate) async fn end(self, why: &[u8]) {
-        let Self { mut client, server, down, .. } = self;
-        drop(server);
+        let Self { mut client, server, down, guard, withheld, own_query, .. } = self;
+        let is_between = match guard.is_holding() {
+            true => !withheld.splits_message,
+            false => down.frames.is_between(),
+        };
+        drop((server, guard, own_query));
         let mut words = down.backlog.left().to_vec();
         // Within a message there is no room for another.
-        if down.frames.is_between() {
+        if is_between {
             words.extend(why);
         }
         farewell(&mut client, &words).await;

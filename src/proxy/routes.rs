@@ -22,6 +22,8 @@ pub struct Cluster {
     pub primary: Option<Server>,
     /// Whether the primary is about to hand its role over.
     pub handover: bool,
+    /// Whether the primary, on this proxy's node, has lost contact with its cluster and may have been replaced.
+    pub cut_off: bool,
     /// The standbys that follow.
     pub standbys: Vec<Standby>,
     /// Where the cluster stands, in one sentence: clients are told where there is no primary.

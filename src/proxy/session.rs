@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use tracing::debug;
 
 use crate::account::count;
 use crate::arrival::{Arrived, Entrance, Wish, arrive};
+use crate::commit_guard::CommitGuard;
 use crate::frames::message;
 use crate::login::{self, Entered, Failure, Role};
 use crate::moving;
@@ -19,7 +20,7 @@ use crate::place::{Place, Seat};
 use crate::pool::{self, Pools};
 use crate::reach::Reach;
 use crate::refusal::Refusal;
-use crate::relay::{Event, Relay};
+use crate::relay::{Event, Relay, Row};
 use crate::scram::Keys;
 use crate::sessions::{Connected, Open, Sessions, order};
 use crate::settings::{Kind, PrimaryReads};
@@ -36,6 +37,8 @@ pub(crate) const PAUSE: Duration = Duration::from_millis(50);
 const NEWS: Duration = Duration::from_secs(2);
 /// How long after a change a server is asked what the session has: more changes may follow.
 const REST: Duration = Duration::from_secs(1);
+/// The state query is cancelled after this time, because the client's next statement waits for it.
+const STATE_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long it may take to cancel a query.
 const CANCEL: Duration = Duration::from_secs(2);
 
@@ -94,7 +97,9 @@ pub(crate) struct Session {
     /// What it needs to go on with the next primary; `None` where it cannot.
     pub(crate) baggage: Option<Box<Baggage>>,
     /// It is for replication: what it has under way has no end that could be waited for.
-    replicates: bool,
+    pub(crate) replicates: bool,
+    /// When the running state query is cancelled.
+    state_deadline: Option<Instant>,
 }
 
 /// What a session takes along.
@@ -147,6 +152,10 @@ async fn begin(client: Wire, port: &Port, connected: &mut Connected) -> Option<B
     let Arrived { mut client, wish } = arrive(client, port, connected).await?;
     let address = connected.address;
     let cluster = &port.place.settings.name;
+    let user = match &wish {
+        Ok(Wish::Session(start)) => start.user.clone(),
+        _ => String::new(),
+    };
     let led = match wish {
         Ok(Wish::Tunnel(tunnel)) => return Some(Begun::Tunnel(client, Box::new(tunnel))),
         Ok(Wish::Session(start)) => match pool::begin(&mut client, port, connected, &start).await {
@@ -177,10 +186,14 @@ async fn begin(client: Wire, port: &Port, connected: &mut Connected) -> Option<B
         }
         Err(failure) => Err(failure),
     };
+    if let Err(failure) = &begun {
+        login::log_refusal(port, connected, &user, failure);
+    }
     let refusal = match begun {
         Ok((start, Greeted { server, open, at, key, keys })) => {
             debug!(cluster, client = %address, user = start.user, server = at.name, "a client is in");
-            let mut relay = Relay::new(client, server, open.control.clone());
+            let guard = CommitGuard::new(port, &start, keys.as_ref());
+            let mut relay = Relay::new(client, server, guard, open.control.clone());
             relay.sight = port.place.user_sight(&start);
             // A new session has nothing.
             let state = Some(State::default());
@@ -188,7 +201,9 @@ async fn begin(client: Wire, port: &Port, connected: &mut Connected) -> Option<B
             let keys = keys.filter(|_| port.kind == Kind::Rw);
             let baggage = keys.map(|keys| Box::new(Baggage { start, keys, state }));
             relay.trace = baggage.as_ref().map(|_| Trace::default());
-            let session = Session { relay, open, at, key, baggage, replicates };
+            let state_deadline = None;
+            let mut session = Session { relay, open, at, key, baggage, replicates, state_deadline };
+            session.attached();
             return Some(Begun::Alone(Box::new(session)));
         }
         Err(Failure::Gone) => return None,
@@ -201,7 +216,6 @@ async fn begin(client: Wire, port: &Port, connected: &mut Connected) -> Option<B
         Err(Failure::Refused(refusal)) => refusal,
     };
     count(&port.place.counts.refused);
-    debug!(cluster, client = %address, %refusal, "a client was refused");
     client.refuse(&refusal).await;
     None
 }
@@ -270,7 +284,10 @@ async fn lead(client: &mut Wire, port: &Port, start: &Start) -> Result<(Entered,
 
 pub(crate) fn nobody(port: &Port, last: Option<String>) -> Refusal {
     let (name, now) = (&port.place.settings.name, port.place.now());
-    let why = last.unwrap_or_else(|| now.cluster.why_no_primary());
+    let why = match now.cluster.cut_off {
+        true => "the primary is cut off from its controllers and standbys".to_owned(),
+        false => last.unwrap_or_else(|| now.cluster.why_no_primary()),
+    };
     let what = match port.kind {
         Kind::Rw => "takes writes",
         Kind::Ro => "serves reads",
@@ -350,7 +367,8 @@ async fn greet(
     }
     let secret_bytes = key.as_ref().map_or(4, |key| key.secret.len());
     let who = (start.user.as_str(), &*start.parameter("application_name"));
-    let open = connected.open((&port.place.name, port.name), who, secret_bytes, None)?;
+    let pid = key.as_ref().map(|key| key.pid);
+    let open = connected.open((&port.place.name, port.name), who, secret_bytes, pid)?;
     let greeting = [okay, greeting, open.key.encode(), message(b'Z', b"I")].concat();
     client.send(&greeting).await.map_err(|_| Failure::Gone)?;
     Ok(Greeted { server, open, at, key, keys })
@@ -372,19 +390,15 @@ async fn run(mut session: Session, port: &Port) {
     session.tell(port);
     loop {
         if orders & order::CANCEL != 0 {
-            // A query that was over by itself must not cost the next one its life: until the server has
-            // done it, nothing passes.
-            if session.relay.talk.is_busy()
-                && let Some(key) = &session.key
-            {
-                cancel(port, &session.at.address, key).await;
-            } else {
-                session.relay.cancel_waiting().await;
-            }
+            let cancelled = Box::pin(session.cancel()).await;
             session.open.control.cancelled();
+            if let Err(refusal) = cancelled {
+                count(&port.place.counts.ended);
+                return session.relay.end(&refusal.encode()).await;
+            }
         }
         if orders & order::END != 0 {
-            return session.relay.end(&Refusal::ending().encode()).await;
+            return session.relay.end(&session.open.control.end_reason().encode()).await;
         }
         if orders & order::LOOK != 0 {
             session.open.control.note.needs_primary(!session.replicates);
@@ -408,17 +422,32 @@ async fn run(mut session: Session, port: &Port) {
                     return session.relay.end(&Refusal::no_standby(text).encode()).await;
                 }
                 session.at.epoch = Some(epoch);
+                session.attached();
                 session.tell(port);
             }
             if session.at.epoch.is_none() {
                 session.open.control.note.needs_primary(false);
             }
-            session.relay.is_held = now.gate.is_some() && session.at.epoch.is_some();
+            session.relay.is_held = now.holds_statements() && session.at.epoch.is_some();
+            session.relay.offer_barrier();
         }
         orders = match session.next(port).await {
             Event::Orders(orders) => orders,
             // It is asked what it has once it rests.
-            Event::Touched | Event::Rests => 0,
+            Event::Touched => 0,
+            Event::Rests => {
+                session.query_state();
+                0
+            }
+            Event::State(rows) => {
+                session.record_state(rows);
+                session.tell(port);
+                0
+            }
+            Event::HeldTooLong(refusal) => {
+                count(&port.place.counts.ended);
+                return session.relay.end(&refusal.encode()).await;
+            }
             Event::ClientGone => return,
             Event::ServerGone | Event::ServerEnds => {
                 match Box::pin(moving::go_on(session, port, false)).await {
@@ -440,10 +469,41 @@ async fn run(mut session: Session, port: &Port) {
 }
 
 impl Session {
-    /// What happens next. Meanwhile the server is asked what the session has, whenever that may have changed
-    /// and nothing else is to be done.
+    /// Records the server that the session is on now.
+    pub(crate) fn attached(&mut self) {
+        self.relay.guard.attach(self.at.epoch);
+        let backend = self.key.as_ref().map(|key| (self.at.address.as_str().into(), key.pid));
+        self.open.control.note.backend(backend);
+    }
+
+    /// Handles a cancel request. Nothing passes meanwhile, so that a late request cannot hit the next statement.
+    async fn cancel(&mut self) -> Result<(), Refusal> {
+        match &self.key {
+            Some(key) if self.relay.talk.is_busy() => {
+                let may_commit = self.relay.may_commit();
+                self.relay.guard.cancel(&self.at.address, key, may_commit).await
+            }
+            _ => {
+                self.relay.cancel_waiting().await;
+                Ok(())
+            }
+        }
+    }
+
+    /// Waits for the next event. If the session's state may have changed, that is [`Event::Rests`] after a while.
     async fn next(&mut self, port: &Port) -> Event {
-        while self.relay.is_touched() {
+        if let Some(deadline) = self.state_deadline {
+            if let Ok(event) = timeout_at(deadline, self.relay.next()).await {
+                return event;
+            }
+            // The query writes nothing, so there is no commit to interrupt.
+            if let Some(key) = &self.key {
+                Box::pin(cancel(port, &self.at.address, key)).await;
+            }
+            self.state_deadline = Some(Instant::now() + STATE_QUERY_TIMEOUT);
+            return Event::Touched;
+        }
+        if self.relay.is_touched() {
             // Where the primary is about to stop there is no time to lose.
             if !self.relay.is_due
                 && !self.relay.is_held
@@ -453,12 +513,6 @@ impl Session {
             }
             // One that is always busy would hardly ever be found at rest.
             self.relay.is_due = true;
-            match self.relay.next().await {
-                Event::Rests if self.look().await => {}
-                Event::Rests => return Event::ServerGone,
-                event => return event,
-            }
-            self.tell(port);
         }
         self.relay.next().await
     }
@@ -469,22 +523,20 @@ impl Session {
         self.open.control.note.bound(bound);
     }
 
-    /// Asks the server what the session has; whether the server is there.
-    async fn look(&mut self) -> bool {
-        let (Some(baggage), Some(trace)) = (&mut self.baggage, &self.relay.trace) else {
-            return true;
-        };
-        let question = state::question(&trace.names);
-        baggage.state = None;
-        match self.relay.ask(&question, 1).await {
-            Ok(rows) => {
-                baggage.state = rows.map(|rows| State::read(&rows, &baggage.start.user));
-                if let (Some(state), Some(trace)) = (&baggage.state, &mut self.relay.trace) {
-                    trace.keep(|name| state.has_statement(name));
-                }
-                true
-            }
-            Err(_) => false,
+    fn query_state(&mut self) {
+        if let Some(trace) = &self.relay.trace {
+            self.relay.query_state(state::question(&trace.names));
+            self.state_deadline = Some(Instant::now() + STATE_QUERY_TIMEOUT);
+        }
+    }
+
+    /// Takes the result of the state query. Without one the session continues, but cannot move.
+    fn record_state(&mut self, rows: Option<Vec<Row>>) {
+        self.state_deadline = None;
+        let Some(baggage) = &mut self.baggage else { return };
+        baggage.state = rows.map(|rows| State::read(&rows, &baggage.start.user));
+        if let (Some(state), Some(trace)) = (&baggage.state, &mut self.relay.trace) {
+            trace.keep(|name| state.has_statement(name));
         }
     }
 }

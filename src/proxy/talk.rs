@@ -1,105 +1,211 @@
-//! What a session waits for, by the messages that passed.
+//! Tracks which requests of a session the server has not answered yet.
 //!
-//! The server says that it is ready after each query and after each batch of the extended protocol, and with
-//! that whether a transaction is open (PostgreSQL manual, section 55.2.2 and 55.2.3).
+//! The server sends ReadyForQuery after each Query, FunctionCall and Sync, except that it ignores a Sync while it reads
+//! the data of a `COPY FROM STDIN` (PostgreSQL manual, "Message Flow"). After a failed COPY it is not always known
+//! which Syncs it has read. They then count as outstanding, until a reply to a later request proves otherwise.
 
-/// What client and server have said to each other.
+use std::collections::VecDeque;
+
+use crate::protocol::{backend, frontend};
+use crate::refusal::field;
+
+/// A message from the client that affects the number of ReadyForQuery messages.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Sent {
+    /// A Query or a FunctionCall.
+    Query,
+    /// A Sync that ends a batch of requests.
+    Batch {
+        /// Whether the batch includes CopyData.
+        has_data: bool,
+    },
+    /// A Sync that ReadyForQuery alone answers.
+    Sync,
+    /// CopyDone or CopyFail.
+    CopyEnd,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum CopyIn {
+    None,
+    Running,
+    /// It has failed, and the server may have ignored some of the Syncs that are outstanding.
+    Uncertain,
+}
+
+/// The protocol state of a session.
 #[derive(Debug)]
 pub(crate) struct Talk {
-    /// How often the server is still to say that it is ready.
+    /// The oldest first.
+    outstanding: VecDeque<Sent>,
+    /// How many of them expect a ReadyForQuery.
     awaited: u32,
-    /// Bit `i` is set where the `i`-th of these, the next one first, ends a batch.
-    batches: u64,
-    /// Something was sent that no end of a batch has followed yet.
+    /// Requests were sent that no Sync has followed yet.
     unfinished: bool,
-    /// The client has taken its leave.
+    /// CopyData was sent since the last Sync or Query.
+    has_data: bool,
+    copy: CopyIn,
     has_left: bool,
-    /// What the server said last: `I` for idle, `T` in a transaction, `E` in a failed one.
+    /// The last transaction status: `I` for idle, `T` in a transaction block, `E` in a failed one.
     status: u8,
 }
 
 impl Default for Talk {
-    /// After a login.
+    /// The state after a login.
     fn default() -> Self {
-        Self { awaited: 0, batches: 0, unfinished: false, has_left: false, status: b'I' }
+        Self {
+            outstanding: VecDeque::new(),
+            awaited: 0,
+            unfinished: false,
+            has_data: false,
+            copy: CopyIn::None,
+            has_left: false,
+            status: b'I',
+        }
     }
 }
 
 impl Talk {
-    /// Nothing is under way: no transaction, no query, and nothing that belongs to the next one.
+    /// Whether no transaction is open and no request is outstanding.
     pub(crate) fn is_idle(&self) -> bool {
         self.status == b'I' && !self.is_busy()
     }
 
-    /// Whether something is under way that could be cancelled.
+    /// Whether a request may be outstanding.
     pub(crate) fn is_busy(&self) -> bool {
         self.awaited > 0 || self.unfinished
     }
 
-    /// How often the server is still to say that it is ready, where the client has ended all that it began.
+    /// The number of outstanding ReadyForQuery messages; `None` within a batch, or if the number is uncertain.
     pub(crate) fn awaited(&self) -> Option<u32> {
-        (!self.unfinished).then_some(self.awaited)
+        let is_certain = match self.copy {
+            CopyIn::None => true,
+            CopyIn::Running => self.outstanding == [Sent::Query],
+            CopyIn::Uncertain => false,
+        };
+        (is_certain && !self.unfinished).then_some(self.awaited)
     }
 
-    /// Whether the client has said that it ends the session.
+    /// Whether the client has sent Terminate.
     pub(crate) fn has_left(&self) -> bool {
         self.has_left
     }
 
-    /// Whether a transaction was open when the server said so last.
+    /// Whether a transaction block was open at the last ReadyForQuery.
     pub(crate) fn is_within(&self) -> bool {
         self.status != b'I'
     }
 
-    /// After a transaction was lost, before the client has ended it.
+    /// The state after a transaction was lost, until the client rolls it back.
     pub(crate) fn failed() -> Self {
         Self { status: b'E', ..Self::default() }
     }
 
-    /// The client has sent a message with this tag.
+    /// Records a message from the client.
     pub(crate) fn sent(&mut self, tag: u8) {
+        use frontend::{BIND, CLOSE, DESCRIBE, EXECUTE, PARSE};
         match tag {
-            // Query and FunctionCall.
-            b'Q' | b'F' => self.awaits(0),
-            // Sync.
-            b'S' => self.awaits(1),
-            // Terminate.
-            b'X' => self.has_left = true,
-            // Parse, Bind, Describe, Execute, Close, Flush.
-            b'P' | b'B' | b'D' | b'E' | b'C' | b'H' => self.unfinished = true,
+            frontend::QUERY | frontend::FUNCTION_CALL => self.expect(Sent::Query),
+            frontend::SYNC if self.unfinished => {
+                self.expect(Sent::Batch { has_data: self.has_data });
+            }
+            frontend::SYNC => self.expect(Sent::Sync),
+            frontend::TERMINATE => self.has_left = true,
+            PARSE | BIND | DESCRIBE | EXECUTE | CLOSE => self.unfinished = true,
+            frontend::COPY_DATA => self.has_data = true,
+            // Outside a COPY the server ignores them.
+            frontend::COPY_DONE | frontend::COPY_FAIL
+                if self.is_busy() && self.outstanding.back() != Some(&Sent::CopyEnd) =>
+            {
+                self.outstanding.push_back(Sent::CopyEnd);
+            }
+            // Flush begins nothing.
             _ => {}
         }
     }
 
-    fn awaits(&mut self, batch: u64) {
-        if let Some(bit) = batch.checked_shl(self.awaited) {
-            self.batches |= bit;
-        }
+    fn expect(&mut self, sent: Sent) {
+        self.outstanding.push_back(sent);
         self.awaited += 1;
-        self.unfinished = false;
+        (self.unfinished, self.has_data) = (false, false);
     }
 
-    /// The server has sent a message with this tag and content.
+    /// Records a message from the server.
     pub(crate) fn received(&mut self, tag: u8, body: &[u8]) {
-        match tag {
-            // ReadyForQuery.
-            b'Z' => {
-                self.answered();
-                self.status = body.first().copied().unwrap_or(b'I');
+        use backend::{NOTICE_RESPONSE, NOTIFICATION_RESPONSE, PARAMETER_STATUS};
+        match (tag, self.copy) {
+            (backend::READY_FOR_QUERY, _) => self.ready(body),
+            (NOTICE_RESPONSE | NOTIFICATION_RESPONSE | PARAMETER_STATUS, _) => {}
+            (backend::COMMAND_COMPLETE, CopyIn::Running) => self.copy_completed(),
+            (backend::ERROR_RESPONSE, CopyIn::Running) => self.copy_failed(body),
+            (_, CopyIn::Uncertain) => {
+                self.forget_ignored_syncs();
+                self.received(tag, body);
             }
-            // CopyInResponse: the server leaves out the end of the batch that has begun the copy, which the
-            // client has sent already, and waits for another one after the data.
-            b'G' if self.batches & 1 == 1 => {
-                self.answered();
-                self.unfinished = true;
-            }
+            (backend::COPY_IN_RESPONSE, _) => self.copy = CopyIn::Running,
             _ => {}
         }
     }
 
-    fn answered(&mut self) {
+    fn ready(&mut self, body: &[u8]) {
+        // Callers need not report CommandComplete.
+        if self.copy == CopyIn::Running {
+            self.copy_completed();
+        }
+        self.status = body.first().copied().unwrap_or(b'I');
+        while self.outstanding.pop_front() == Some(Sent::CopyEnd) {}
         self.awaited = self.awaited.saturating_sub(1);
-        self.batches >>= 1;
+        if !self.is_busy() {
+            self.outstanding.clear();
+            self.copy = CopyIn::None;
+        }
+    }
+
+    /// The positions in `outstanding` of the Syncs that were sent during the running COPY.
+    fn syncs_during_copy(&self) -> std::ops::Range<usize> {
+        let start = usize::from(self.outstanding.front() == Some(&Sent::Query));
+        let after = self.outstanding.iter().skip(start);
+        start..start + after.take_while(|sent| !matches!(sent, Sent::CopyEnd | Sent::Query)).count()
+    }
+
+    fn forget(&mut self, syncs: std::ops::Range<usize>) {
+        self.awaited -= syncs.len() as u32;
+        self.outstanding.drain(syncs);
+        // The batch of the COPY still needs a Sync.
+        self.unfinished |= self.awaited == 0;
+    }
+
+    fn copy_completed(&mut self) {
+        let syncs = self.syncs_during_copy();
+        if self.outstanding.get(syncs.end) == Some(&Sent::CopyEnd) {
+            self.outstanding.remove(syncs.end);
+        }
+        self.forget(syncs);
+        self.copy = CopyIn::None;
+    }
+
+    fn copy_failed(&mut self, error: &[u8]) {
+        // The outermost context names the COPY once it reads rows. By then it has ignored a Sync before the first row.
+        let context = field(error, b'W').and_then(|context| context.lines().last());
+        let has_read = context.is_some_and(|context| context.starts_with("COPY "));
+        if has_read && self.outstanding.front() == Some(&Sent::Batch { has_data: false }) {
+            self.forget(0..1);
+        }
+        let syncs = self.syncs_during_copy();
+        self.copy = if syncs.is_empty() { CopyIn::None } else { CopyIn::Uncertain };
+        // Only the first can end the batch of the COPY. Any other batch holds requests of its own.
+        if let Some(first @ Sent::Batch { .. }) = self.outstanding.front_mut() {
+            *first = Sent::Sync;
+        }
+    }
+
+    /// The server answers a later request, so the Syncs before that request will get no more answers.
+    fn forget_ignored_syncs(&mut self) {
+        while let Some(sent @ (Sent::Sync | Sent::CopyEnd)) = self.outstanding.front() {
+            self.awaited -= u32::from(*sent == Sent::Sync);
+            self.outstanding.pop_front();
+        }
+        self.copy = CopyIn::None;
     }
 }
 
@@ -107,41 +213,83 @@ impl Talk {
 mod tests {
     use super::*;
 
-    /// Small letters are the server's: `i`, `t` and `e` for being ready, `g` for a copy that begins.
+    /// Capital letters are the client's messages, with `.` for CopyData and `!` for CopyDone. The server's are `i`, `t`
+    /// and `e` for ReadyForQuery, `g` for CopyInResponse, `c` for CommandComplete, `x` for an error, and `r` for an
+    /// error in a row of a COPY.
     fn after(messages: &str) -> Talk {
         let mut talk = Talk::default();
         for m in messages.bytes() {
             match m {
-                b'i' | b't' | b'e' => talk.received(b'Z', &[m.to_ascii_uppercase()]),
-                b'g' => talk.received(b'G', b""),
-                b'.' => talk.sent(b'd'),
-                b'!' => talk.sent(b'c'),
+                b'i' | b't' | b'e' => {
+                    talk.received(backend::READY_FOR_QUERY, &[m.to_ascii_uppercase()]);
+                }
+                b'g' => talk.received(backend::COPY_IN_RESPONSE, b""),
+                b'c' => talk.received(backend::COMMAND_COMPLETE, b""),
+                b'x' => talk.received(backend::ERROR_RESPONSE, b"WPL/pgSQL function f()\0\0"),
+                b'r' => talk.received(backend::ERROR_RESPONSE, b"WCOPY t, line 1\0\0"),
+                b'.' => talk.sent(frontend::COPY_DATA),
+                b'!' => talk.sent(frontend::COPY_DONE),
                 m => talk.sent(m),
             }
         }
         talk
     }
 
+    fn check(idle: &[&str], busy: &[&str]) {
+        idle.iter().for_each(|messages| assert!(after(messages).is_idle(), "{messages}"));
+        busy.iter().for_each(|messages| assert!(!after(messages).is_idle(), "{messages}"));
+    }
+
     #[test]
     fn a_session_is_idle_between_transactions_only() {
-        for idle in
-            ["", "Qi", "QtQi", "PBDESi", "QQii", "Qg..!i", "PBESg..!Si", "PSiBESi", "PHBHESi"]
-        {
-            assert!(after(idle).is_idle(), "{idle}");
-        }
-        for busy in ["Q", "P", "Qt", "Qe", "QQi", "PBES", "PHBH", "Qg..!", "PBESg", "PBESg..!S"] {
-            assert!(!after(busy).is_idle(), "{busy}");
-        }
+        check(
+            &["", "Qi", "QtQi", "PBDESi", "QQii", "PSiBESi", "PHBHESi"],
+            &["Q", "P", "Qt", "Qe", "QQi", "PBES", "PHBH"],
+        );
         assert!(!after("Qt").is_busy() && after("QtQ").is_busy());
+    }
+
+    #[test]
+    fn a_flush_begins_nothing() {
+        check(&["H", "PBESHi", "PBESiH"], &["PBEH"]);
+    }
+
+    #[test]
+    fn syncs_during_a_copy_are_not_answered() {
+        check(
+            &[
+                "Qg..!ci",
+                "PBESg.!Si",
+                "PBESg..!Sci",
+                "PBES..!Sgci",
+                "PBE..!Sgci",
+                "Qg.S.!ci",
+                "Qg!cg!ci",
+            ],
+            &["Qg..!", "PBESg", "PBESg..!S", "PBESg..!c", "PBE..!Sg", "PBESg.!SQci"],
+        );
+    }
+
+    #[test]
+    fn a_failed_copy_is_outstanding_until_its_syncs_are_accounted_for() {
+        // The error came before the first read, so both Syncs are answered.
+        check(&["PBESg.!Sxii", "PBESgxi.!Si", "PBESg.!SQxiici"], &["PBESg.!Sxi", "PBESg.!SQxii"]);
+        assert_eq!(after("PBESg.!Sxi").awaited(), None);
+        // It came later, so only the second is.
+        check(
+            &["PBESg.!Sri", "PBESgr.!Si", "Qg.r!i", "PBESg.!SxiQci"],
+            &["PBESg.r", "PBESg.!SQri"],
+        );
+        assert_eq!(after("PBESg.!SxiQcQ").awaited(), Some(2));
     }
 
     #[test]
     fn long_pipelines_are_counted() {
         let mut talk = Talk::default();
-        (0..1000).for_each(|_| talk.sent(b'S'));
-        (0..999).for_each(|_| talk.received(b'Z', b"I"));
+        (0..1000).for_each(|_| talk.sent(frontend::SYNC));
+        (0..999).for_each(|_| talk.received(backend::READY_FOR_QUERY, b"I"));
         assert!(!talk.is_idle());
-        talk.received(b'Z', b"I");
+        talk.received(backend::READY_FOR_QUERY, b"I");
         assert!(talk.is_idle());
     }
 }

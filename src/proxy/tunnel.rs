@@ -75,10 +75,17 @@ impl Tunnel {
         open.control.note.bound(self.at.epoch.map(|_| "it encrypts with the server itself"));
         let (mut up, mut down) = (Backlog::default(), Backlog::default());
         let (client, server) = (&mut client.stream, &mut self.server.stream);
+        let is_cut_off = || self.at.epoch.is_some() && port.place.now().cluster.cut_off;
+        let mut is_held = is_cut_off();
         let passes = poll_fn(|cx| {
-            let ends = open.control.take(cx) & order::END != 0
-                || pass(cx, server, &mut down, client).is_ready()
-                || pass(cx, client, &mut up, server).is_ready();
+            let orders = open.control.take(cx);
+            if orders & order::LOOK != 0 {
+                is_held = is_cut_off();
+            }
+            let ends = orders & order::END != 0
+                || !is_held
+                    && (pass(cx, server, &mut down, client).is_ready()
+                        || pass(cx, client, &mut up, server).is_ready());
             if ends { Poll::Ready(()) } else { Poll::Pending }
         });
         tokio::select! {

@@ -64,6 +64,7 @@ impl Translator {
             ended: tenure.closed.is_some(),
             primary: holder.map(server),
             handover: leads && !waits && cluster.operation.as_ref().is_some_and(stops),
+            cut_off: false,
             standbys: cluster.members.iter().filter(reads).map(standby).collect(),
             summary: cluster.summary.clone(),
             hba: None,

@@ -1,0 +1,175 @@
+//! Barriers: small synchronous commits that prove that the standbys have flushed all earlier WAL.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, timeout_at};
+use tracing::warn;
+
+use super::gate::GateState;
+use super::is_interrupted_wait;
+use super::side_connection::Connector;
+use crate::frames::{HEAD, message};
+use crate::place::Place;
+use crate::protocol::{backend, frontend};
+use crate::refusal::field;
+use crate::sessions::order;
+use crate::wire::Wire;
+
+/// Pause after a barrier could not be started or has failed.
+const RETRY_BACKOFF: Duration = Duration::from_millis(100);
+/// The name of the prepared statement and its portal. A simple query would destroy a client's unnamed statement.
+const NAME: &str = "quorate_barrier";
+/// A commit waits for standbys only if its transaction wrote WAL. Every role may call these functions by default; the
+/// second is for databases where the first was revoked.
+const WAL_WRITERS: [&str; 2] = [
+    "pg_catalog.pg_logical_emit_message(true, 'quorate', 'barrier')",
+    "pg_catalog.lo_unlink(pg_catalog.lo_create(0))",
+];
+
+/// One attempt at a barrier. Dropping it reports the result to the gate.
+pub(crate) struct Barrier {
+    place: Arc<Place>,
+    epoch: u64,
+    started: Instant,
+    wal_writer: &'static str,
+    ready_count: usize,
+    has_failed: bool,
+}
+
+impl Barrier {
+    /// The number of ReadyForQuery messages that answer [`Self::messages`].
+    pub(crate) const ANSWERS: usize = 2;
+
+    pub(super) fn start(place: Arc<Place>, epoch: u64) -> Self {
+        let failures = place.replies.update(|state| {
+            state.running_barriers += usize::from(state.epoch == epoch);
+            state.failed_barriers
+        });
+        let wal_writer = WAL_WRITERS[failures % WAL_WRITERS.len()];
+        let started = Instant::now();
+        Self { place, epoch, started, wal_writer, ready_count: 0, has_failed: false }
+    }
+
+    /// What to send on a connection that is outside a transaction. It leaves nothing behind in the session.
+    pub(crate) fn messages(&self) -> Vec<u8> {
+        let sql = format!(
+            "SELECT pg_catalog.set_config('synchronous_commit', 'on', true), \
+             pg_catalog.set_config('client_min_messages', 'warning', true), {}",
+            self.wal_writer
+        );
+        [
+            message(frontend::PARSE, format!("{NAME}\0{sql}\0\0\0").as_bytes()),
+            message(frontend::BIND, format!("{NAME}\0{NAME}\0\0\0\0\0\0\0").as_bytes()),
+            message(frontend::EXECUTE, format!("{NAME}\0\0\0\0\0").as_bytes()),
+            message(frontend::SYNC, b""),
+            // In a batch of its own, which an error does not skip.
+            message(frontend::CLOSE, format!("S{NAME}\0").as_bytes()),
+            message(frontend::SYNC, b""),
+        ]
+        .concat()
+    }
+
+    /// Looks at one message of the answer.
+    pub(crate) fn observe(&mut self, tag: u8, body: &[u8]) {
+        match tag {
+            backend::READY_FOR_QUERY => self.ready_count += 1,
+            backend::NOTICE_RESPONSE => self.has_failed |= is_interrupted_wait(body),
+            backend::ERROR_RESPONSE => {
+                self.has_failed = true;
+                // Retries are frequent, so they are logged ever more rarely.
+                if (self.place.replies.state.borrow().failed_barriers + 1).is_power_of_two() {
+                    let (cluster, error) = (&*self.place.name, field(body, b'M'));
+                    warn!(cluster, error, "barrier failed; replies stay held until one succeeds");
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Runs the barrier on a connection that belongs to no client. It waits as long as the standbys do, so the caller
+    /// must drop it, and the connection, when the epoch ends.
+    pub(crate) async fn run(mut self, server: &mut Wire) -> std::io::Result<()> {
+        server.send(&self.messages()).await?;
+        while self.ready_count < Self::ANSWERS {
+            let (tag, reply) = server.message().await?;
+            self.observe(tag, &reply[HEAD..]);
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Barrier {
+    fn drop(&mut self) {
+        self.place.replies.update(|state| {
+            if state.epoch != self.epoch {
+                return;
+            }
+            state.running_barriers = state.running_barriers.saturating_sub(1);
+            if self.ready_count > 0 && !self.has_failed {
+                state.barrier_completed(self.started);
+            } else {
+                state.failed_barriers += usize::from(self.has_failed);
+            }
+        });
+    }
+}
+
+/// Runs barriers until no hold is left or the epoch ends. It outlives the session that closed the gate.
+pub(super) async fn run_until_open(origin: Arc<Connector>, epoch: u64) {
+    let place = &origin.place;
+    tokio::select! {
+        () = run_barriers(&origin, epoch) => {}
+        () = place.over(epoch) => place.replies.update(|state| {
+            if state.epoch == epoch {
+                state.connectors.clear();
+            }
+        }),
+    }
+}
+
+async fn run_barriers(origin: &Connector, epoch: u64) {
+    let (place, gate) = (&origin.place, &origin.place.replies);
+    let mut changes = gate.state.subscribe();
+    while !gate.update(|state| state.epoch != epoch || state.retire_worker()) {
+        let (due, is_running) = {
+            let state = changes.borrow_and_update();
+            (state.next_due(), state.running_barriers > 0)
+        };
+        let Some(due) = due else { continue };
+        if is_running {
+            let _ = changes.changed().await;
+            continue;
+        }
+        if Instant::now() < due {
+            let _ = timeout_at(due, changes.changed()).await;
+            continue;
+        }
+        let is_covered = |state: &GateState| state.next_due().is_none_or(|next| next > due);
+        if let Some(mut server) = connect(place, epoch).await {
+            let _ = Barrier::start(place.clone(), epoch).run(&mut server).await;
+            let _ = server.send(&message(frontend::TERMINATE, b"")).await;
+            if is_covered(&gate.state.borrow()) {
+                continue;
+            }
+        }
+        gate.update(|state| {
+            state.wants_volunteer |= state.epoch == epoch && state.running_barriers == 0;
+        });
+        origin.sessions.order(&place.name, order::LOOK);
+        sleep(RETRY_BACKOFF).await;
+    }
+}
+
+/// Opens a connection to the primary as one of the affected clients.
+async fn connect(place: &Place, epoch: u64) -> Option<Wire> {
+    let now = place.now();
+    let primary = now.cluster.primary.as_ref().filter(|_| now.cluster.epoch == epoch)?;
+    let connectors = place.replies.state.borrow().connectors.clone();
+    for connector in connectors.iter().rev() {
+        if let Some(server) = connector.connect(&primary.address).await {
+            return Some(server);
+        }
+    }
+    None
+}

@@ -1,0 +1,177 @@
+//! The gate that holds a primary's replies to all clients of a cluster.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use super::side_connection::{Connector, SideConnections};
+use crate::routes::Cluster;
+
+/// Maximum number of logins remembered for running a barrier.
+const CONNECTORS_MAX: usize = 4;
+
+/// Identifies one reason for a closed gate. Later holds have higher numbers.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct HoldId(u64);
+
+/// The reply gate of one cluster.
+#[derive(Debug, Default)]
+pub(crate) struct ReplyGate {
+    /// Replies from primaries of lower epochs are held. This is all that the hot path reads.
+    lowest_open_epoch: AtomicU64,
+    pub(super) state: watch::Sender<GateState>,
+    pub(super) side_connections: SideConnections,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct GateState {
+    /// The latest epoch in which the gate was closed. It stays closed for all earlier ones.
+    pub(super) epoch: u64,
+    is_cut_off: bool,
+    /// Each hold ends with a barrier that starts at this time or later.
+    holds: BTreeMap<HoldId, Instant>,
+    next_hold: HoldId,
+    /// Logins of the clients that are affected, the latest last.
+    pub(super) connectors: Vec<Arc<Connector>>,
+    has_worker: bool,
+    pub(super) wants_volunteer: bool,
+    pub(super) running_barriers: usize,
+    pub(super) failed_barriers: usize,
+}
+
+impl GateState {
+    /// Moves on to `epoch`. Returns `false` if that epoch is over.
+    fn enter(&mut self, epoch: u64) -> bool {
+        if epoch > self.epoch {
+            *self = Self { epoch, next_hold: self.next_hold, ..Self::default() };
+        }
+        epoch == self.epoch
+    }
+
+    fn remember(&mut self, connector: &Arc<Connector>) {
+        self.connectors.retain(|known| !Arc::ptr_eq(known, connector));
+        if self.connectors.len() == CONNECTORS_MAX {
+            self.connectors.remove(0);
+        }
+        self.connectors.push(connector.clone());
+    }
+
+    /// When the next barrier is due; `None` if nothing is waiting for one.
+    pub(super) fn next_due(&self) -> Option<Instant> {
+        self.holds.values().min().copied()
+    }
+
+    /// Ends the holds that a barrier covers.
+    pub(super) fn barrier_completed(&mut self, started: Instant) {
+        self.holds.retain(|_, due| *due > started);
+    }
+
+    /// Lets the worker exit if it has nothing to do.
+    pub(super) fn retire_worker(&mut self) -> bool {
+        self.has_worker = !self.holds.is_empty();
+        !self.has_worker
+    }
+}
+
+impl ReplyGate {
+    /// Whether replies from the primary of `epoch` pass.
+    #[inline]
+    pub(super) fn is_open(&self, epoch: u64) -> bool {
+        epoch >= self.lowest_open_epoch.load(Ordering::SeqCst)
+    }
+
+    pub(super) fn update<T: Default>(&self, change: impl FnOnce(&mut GateState) -> T) -> T {
+        let mut result = T::default();
+        self.state.send_modify(|state| {
+            result = change(state);
+            if state.holds.is_empty() {
+                state.connectors.clear();
+                state.wants_volunteer = false;
+            }
+            let is_closed = state.is_cut_off || !state.holds.is_empty();
+            self.lowest_open_epoch.store(state.epoch + u64::from(is_closed), Ordering::SeqCst);
+        });
+        result
+    }
+
+    /// Takes over what is known of the cluster.
+    pub(crate) fn follow(&self, cluster: &Cluster) {
+        self.update(|state| {
+            // The cluster was removed and created again.
+            if cluster.primary.is_some() && cluster.epoch < state.epoch {
+                *state = GateState { next_hold: state.next_hold, ..GateState::default() };
+            }
+            // The end of an epoch must not release what was held in it.
+            let is_active = cluster.primary.is_some() && !cluster.ended;
+            let applies = cluster.cut_off || cluster.epoch == state.epoch;
+            if is_active && applies && state.enter(cluster.epoch) {
+                state.is_cut_off = cluster.cut_off;
+            }
+        });
+    }
+
+    /// Adds a hold, or sets a new due time for one. Also returns whether the caller must start the barrier worker.
+    pub(super) fn hold(
+        &self,
+        epoch: u64,
+        existing: Option<HoldId>,
+        due: Instant,
+        connector: &Arc<Connector>,
+    ) -> (HoldId, bool) {
+        self.update(|state| {
+            let id = existing.unwrap_or(state.next_hold);
+            state.next_hold.0 += 1;
+            if !state.enter(epoch) {
+                return (id, false);
+            }
+            state.holds.insert(id, due);
+            state.remember(connector);
+            (id, !std::mem::replace(&mut state.has_worker, true))
+        })
+    }
+
+    /// Ends a hold that turned out to be unnecessary.
+    pub(super) fn dismiss(&self, id: HoldId) {
+        self.update(|state| _ = state.holds.remove(&id));
+    }
+
+    /// Completes once replies that were read before this call may pass. Later holds do not delay them, so a stream of
+    /// cancel requests starves nobody.
+    pub(super) fn released(
+        &self,
+        epoch: u64,
+        connector: &Arc<Connector>,
+    ) -> impl Future<Output = ()> + Send + Sync + use<> {
+        let mut first_later_hold = HoldId::default();
+        self.state.send_if_modified(|state| {
+            first_later_hold = state.next_hold;
+            // The login of the client that closed the gate may not work any more.
+            if !state.holds.is_empty() {
+                state.remember(connector);
+            }
+            false
+        });
+        let mut state = self.state.subscribe();
+        async move {
+            let is_released = |state: &GateState| {
+                let is_held = state.holds.range(..first_later_hold).next().is_some();
+                epoch > state.epoch || (epoch == state.epoch && !is_held && !state.is_cut_off)
+            };
+            if state.wait_for(is_released).await.is_err() {
+                std::future::pending().await
+            }
+        }
+    }
+
+    /// Whether the caller is the one session that runs the barrier.
+    pub(super) fn accept_volunteer(&self, epoch: u64) -> bool {
+        let is_wanted = |state: &GateState| state.epoch == epoch && state.wants_volunteer;
+        if self.is_open(epoch) || !is_wanted(&self.state.borrow()) {
+            return false;
+        }
+        self.update(|state| state.epoch == epoch && std::mem::take(&mut state.wants_volunteer))
+    }
+}

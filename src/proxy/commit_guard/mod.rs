@@ -1,0 +1,383 @@
+//! Keeps commits that the synchronous standbys have not flushed from being acknowledged or shown to clients.
+//!
+//! PostgreSQL commits locally first and then waits for its standbys. A cancel request or `pg_terminate_backend` ends
+//! that wait, and the commit becomes visible although a failover can still lose it. The guard has two defenses:
+//!
+//! 1. A cancel request is not forwarded while its backend waits for standbys.
+//! 2. Whenever a wait may have been interrupted all the same, the cluster's [`ReplyGate`] closes. It holds the
+//!    primary's replies to all clients of this proxy until the statement turns out not to have committed, or until a
+//!    [`Barrier`] proves that the standbys have flushed the primary's WAL.
+//!
+//! The gate also closes while the primary is cut off from its cluster. Replies that are held when their epoch ends are
+//! never released.
+//!
+//! # Use
+//!
+//! Each client has one [`CommitGuard`], created at login. Its owner calls:
+//!
+//! | when | call |
+//! |---|---|
+//! | the client gets a server connection | [`attach`](CommitGuard::attach) |
+//! | for each message from the server | [`observe`](CommitGuard::observe), with the whole body if [`inspects`] says so |
+//! | a ReadyForQuery leaves nothing outstanding | [`settle`](CommitGuard::settle), before `intercept` |
+//! | after reading replies and before writing them | [`intercept`](CommitGuard::intercept); if `true`, do not write them |
+//! | in each poll, and after `intercept` kept something | [`poll_release`](CommitGuard::poll_release); write what it returns |
+//! | before reading from the server | [`is_full`](CommitGuard::is_full); if `true`, do not read |
+//! | to cancel, also for a client that has left | [`cancel`](CommitGuard::cancel); an error ends the session |
+//! | to cancel when the server has answered already | [`cancel_held`](CommitGuard::cancel_held) |
+//! | the connection breaks without a FATAL error while work may commit | [`backend_lost`](CommitGuard::backend_lost) |
+//! | on `order::LOOK`, with an idle server connection | [`take_barrier`](CommitGuard::take_barrier), and run it there |
+//!
+//! While [`is_holding`](CommitGuard::is_holding), the client has not seen what the server has answered: send it nothing
+//! else, and if the server or its epoch ends, end the session with 08007. After cancelling for a client that has left,
+//! keep reading and observing until `settle`. Dropping the guard earlier is safe, but costs a barrier, which stalls all
+//! clients if no standby is connected.
+
+mod barrier;
+mod gate;
+mod side_connection;
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use tokio::io::AsyncReadExt as _;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tracing::warn;
+
+use crate::opening::{Key, Replication, Start};
+use crate::protocol::backend;
+use crate::refusal::{Refusal, field};
+use crate::scram::Keys;
+use crate::session::Port;
+
+pub(crate) use barrier::Barrier;
+use gate::HoldId;
+pub(crate) use gate::ReplyGate;
+use side_connection::{Activity, Connector, Inspector};
+
+/// How long a cancel request waits for a commit that is waiting for standbys.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(1);
+/// First and longest interval between two inspections of such a backend.
+const POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(200));
+/// Time limit for delivering a cancel request.
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the gate waits for the outcome of a cancel request before it tries a barrier too.
+const OUTCOME_TIMEOUT: Duration = Duration::from_millis(100);
+/// Replies are held for `wait_ms`, but at least this long: a short `wait_ms` must not end sessions during a barrier.
+const HOLD_TIMEOUT_MIN: Duration = Duration::from_secs(3);
+/// Maximum number of bytes held for one client.
+const HELD_MAX: usize = 64 * 1024;
+/// The same after a cancel request, whose outcome lies behind the rows that the server had already sent.
+const HELD_AFTER_CANCEL_MAX: usize = 16 << 20;
+
+/// The function that warns of an interrupted wait. Unlike the text, it does not depend on `lc_messages`.
+const SYNC_REP_ROUTINE: &str = "SyncRepWaitForLSN";
+const QUERY_CANCELED: &str = "57014";
+
+/// Whether [`CommitGuard::observe`] needs the whole body of a message.
+pub(crate) fn inspects(tag: u8) -> bool {
+    use backend::{COMMAND_COMPLETE, ERROR_RESPONSE, NOTICE_RESPONSE, READY_FOR_QUERY};
+    matches!(tag, COMMAND_COMPLETE | ERROR_RESPONSE | NOTICE_RESPONSE | READY_FOR_QUERY)
+}
+
+/// Whether a NoticeResponse says that a commit stopped waiting for standbys.
+fn is_interrupted_wait(notice: &[u8]) -> bool {
+    field(notice, b'R') == Some(SYNC_REP_ROUTINE)
+}
+
+/// One client's view of the reply gate.
+pub(crate) struct CommitGuard {
+    connector: Arc<Connector>,
+    /// The epoch of the attached primary; [`NOT_GUARDED`] on a standby.
+    epoch: u64,
+    /// Replication sessions are exempt: a barrier may be waiting for them.
+    is_exempt: bool,
+    in_transaction: bool,
+    cancel: Option<ForwardedCancel>,
+    held: Option<Box<HeldReplies>>,
+}
+
+/// Higher than every epoch for which the gate can be closed.
+const NOT_GUARDED: u64 = u64::MAX;
+
+/// A cancel request whose outcome is not known yet.
+struct ForwardedCancel {
+    hold: HoldId,
+    /// Whether a commit may have absorbed the request, so that a later 57014 proves nothing.
+    may_be_absorbed: bool,
+}
+
+struct HeldReplies {
+    bytes: Vec<u8>,
+    epoch: u64,
+    deadline: Instant,
+    /// Resolves to `false` at the deadline.
+    released: Pin<Box<dyn Future<Output = bool> + Send + Sync>>,
+}
+
+impl CommitGuard {
+    /// `keys` let the guard open connections of its own as the client's user.
+    pub(crate) fn new(port: &Port, start: &Start, keys: Option<&Keys>) -> Self {
+        Self {
+            connector: Arc::new(Connector::new(port, start, keys)),
+            epoch: NOT_GUARDED,
+            is_exempt: start.replication != Replication::No,
+            in_transaction: false,
+            cancel: None,
+            held: None,
+        }
+    }
+
+    fn gate(&self) -> &ReplyGate {
+        &self.connector.place.replies
+    }
+
+    /// Sets the epoch of the server that replies come from; `None` for a standby.
+    pub(crate) fn attach(&mut self, epoch: Option<u64>) {
+        self.abandon_cancel();
+        self.epoch = epoch.filter(|_| !self.is_exempt).unwrap_or(NOT_GUARDED);
+    }
+
+    /// Looks at a message from the server, before it is passed to [`Self::intercept`].
+    #[inline]
+    pub(crate) fn observe(&mut self, tag: u8, body: &[u8]) {
+        match tag {
+            backend::READY_FOR_QUERY => self.in_transaction = body != b"I",
+            backend::NOTICE_RESPONSE if is_interrupted_wait(body) => self.wait_interrupted(),
+            _ => {}
+        }
+        if self.cancel.is_some() {
+            self.observe_after_cancel(tag, body);
+        }
+    }
+
+    #[cold]
+    fn wait_interrupted(&mut self) {
+        warn!(
+            cluster = &*self.connector.place.name,
+            "a commit stopped waiting for synchronous standbys; replies are held until they have flushed it"
+        );
+        self.cancel.iter_mut().for_each(|cancel| cancel.may_be_absorbed = true);
+        self.require_barrier(None);
+    }
+
+    #[cold]
+    fn observe_after_cancel(&mut self, tag: u8, body: &[u8]) {
+        let Some(cancel) = &mut self.cancel else { return };
+        let is = |commands: &[&str]| commands.iter().any(|c| body.starts_with(c.as_bytes()));
+        match tag {
+            backend::ERROR_RESPONSE
+                if !cancel.may_be_absorbed && field(body, b'C') == Some(QUERY_CANCELED) =>
+            {
+                self.dismiss_cancel();
+            }
+            backend::COMMAND_COMPLETE => {
+                // ROLLBACK too: what follows it is outside the transaction block.
+                let ends_transaction = is(&["COMMIT", "PREPARE TRANSACTION", "ROLLBACK"]);
+                let runs_procedure = !self.in_transaction && is(&["DO", "CALL"]);
+                cancel.may_be_absorbed |= ends_transaction || runs_procedure;
+            }
+            backend::READY_FOR_QUERY => cancel.may_be_absorbed |= !self.in_transaction,
+            _ => {}
+        }
+    }
+
+    /// The server has answered everything that was sent to it.
+    #[inline]
+    pub(crate) fn settle(&mut self) {
+        match &self.cancel {
+            None => {}
+            Some(cancel) if cancel.may_be_absorbed => self.abandon_cancel(),
+            Some(_) => self.dismiss_cancel(),
+        }
+    }
+
+    /// The cancel request has interrupted no commit.
+    fn dismiss_cancel(&mut self) {
+        if let Some(cancel) = self.cancel.take() {
+            self.gate().dismiss(cancel.hold);
+        }
+    }
+
+    /// The cancel request may have interrupted a commit.
+    fn abandon_cancel(&mut self) {
+        if let Some(cancel) = self.cancel.take() {
+            self.require_barrier(Some(cancel.hold));
+        }
+    }
+
+    fn require_barrier(&self, hold: Option<HoldId>) {
+        if self.epoch != NOT_GUARDED {
+            self.hold(hold, Instant::now());
+        }
+    }
+
+    /// Closes the gate until a barrier that starts at `due` or later has completed.
+    fn hold(&self, hold: Option<HoldId>, due: Instant) -> HoldId {
+        let (hold, needs_worker) = self.gate().hold(self.epoch, hold, due, &self.connector);
+        // A guard is also dropped when its runtime shuts down.
+        if needs_worker && let Ok(runtime) = tokio::runtime::Handle::try_current() {
+            runtime.spawn(barrier::run_until_open(self.connector.clone(), self.epoch));
+        }
+        hold
+    }
+
+    /// The connection broke while a commit may have been waiting. PostgreSQL sends no error when it terminates such a
+    /// backend, and `client_min_messages` can suppress the warning.
+    pub(crate) fn backend_lost(&mut self) {
+        let hold = self.cancel.take().map(|cancel| cancel.hold);
+        self.require_barrier(hold);
+    }
+
+    /// Keeps `replies` and returns `true` if the client must not get them yet. Call it after they were read: only
+    /// then is the gate certain to be closed for whatever they may reflect.
+    #[inline]
+    pub(crate) fn intercept(&mut self, replies: &[u8]) -> bool {
+        if self.held.is_none() && self.gate().is_open(self.epoch) {
+            return false;
+        }
+        self.keep(replies);
+        true
+    }
+
+    #[cold]
+    fn keep(&mut self, replies: &[u8]) {
+        let limit = self.connector.wait.max(HOLD_TIMEOUT_MIN);
+        let (mut bytes, epoch, deadline) = match self.held.take() {
+            Some(held) => (held.bytes, held.epoch.min(self.epoch), held.deadline),
+            None => (Vec::new(), self.epoch, Instant::now() + limit),
+        };
+        bytes.extend_from_slice(replies);
+        self.wait_for_release(bytes, epoch, deadline);
+    }
+
+    fn wait_for_release(&mut self, bytes: Vec<u8>, epoch: u64, deadline: Instant) {
+        let released = self.gate().released(epoch, &self.connector);
+        let released = Box::pin(async move { timeout_at(deadline, released).await.is_ok() });
+        self.held = Some(Box::new(HeldReplies { bytes, epoch, deadline, released }));
+    }
+
+    /// Whether replies are being kept from the client.
+    #[inline]
+    pub(crate) fn is_holding(&self) -> bool {
+        self.held.is_some()
+    }
+
+    /// Whether nothing more may be read from the server until the held replies are released.
+    #[inline]
+    pub(crate) fn is_full(&self) -> bool {
+        let limit = || if self.cancel.is_some() { HELD_AFTER_CANCEL_MAX } else { HELD_MAX };
+        self.held.as_ref().is_some_and(|held| held.bytes.len() >= limit())
+    }
+
+    /// The held replies, once the client may have them. Pending, without a wake-up, if there are none.
+    ///
+    /// # Errors
+    /// They were held for too long. The session must end with this error.
+    #[inline]
+    pub(crate) fn poll_release(&mut self, cx: &mut Context<'_>) -> Poll<Result<Vec<u8>, Refusal>> {
+        let Some(held) = &mut self.held else { return Poll::Pending };
+        if !ready!(held.released.as_mut().poll(cx)) {
+            held.released = Box::pin(std::future::ready(false));
+            return Poll::Ready(Err(self.held_too_long()));
+        }
+        Poll::Ready(Ok(self.held.take().map(|held| held.bytes).unwrap_or_default()))
+    }
+
+    #[cold]
+    fn held_too_long(&self) -> Refusal {
+        let cause = match self.connector.place.now().cluster.cut_off {
+            true => "the primary is cut off from its cluster",
+            false => "the synchronous standbys have not acknowledged an interrupted commit",
+        };
+        Refusal::unknown(format!("the outcome of the last statement is unknown: {cause}"))
+    }
+
+    /// Drops held messages that answer no request, such as notifications, when the session leaves their server.
+    pub(crate) fn discard_held(&mut self) {
+        self.held = None;
+    }
+
+    /// The client cancels a statement whose replies are held. It waits for them only a moment longer.
+    pub(crate) fn cancel_held(&mut self) {
+        if let Some(held) = self.held.take() {
+            let deadline = held.deadline.min(Instant::now() + COMMIT_TIMEOUT);
+            self.wait_for_release(held.bytes, held.epoch, deadline);
+        }
+    }
+
+    /// Cancels what the backend with `key` is running. Send nothing to it until this returns. `may_commit` is `false`
+    /// only inside a transaction block that nothing outstanding can end.
+    ///
+    /// # Errors
+    /// The backend keeps waiting for standbys, and was not cancelled. The session must end with this error; closing
+    /// the server connection does not interrupt the wait.
+    pub(crate) async fn cancel(
+        &mut self,
+        address: &str,
+        key: &Key,
+        may_commit: bool,
+    ) -> Result<(), Refusal> {
+        let is_guarded = may_commit && self.epoch != NOT_GUARDED;
+        if is_guarded && self.await_commit(address, key.pid).await? == Activity::Idle {
+            return Ok(());
+        }
+        let connector = self.connector.clone();
+        let deadline = Instant::now() + CANCEL_TIMEOUT;
+        // Connect first, to keep the gate closed as briefly as possible.
+        let Ok(Ok(mut server)) = timeout_at(deadline, connector.reach.connect(address)).await
+        else {
+            return Ok(());
+        };
+        if is_guarded {
+            let earlier = self.cancel.take().map(|cancel| cancel.hold);
+            let hold = self.hold(earlier, Instant::now() + CANCEL_TIMEOUT);
+            self.cancel = Some(ForwardedCancel { hold, may_be_absorbed: earlier.is_some() });
+        }
+        // The server closes the connection once it has signalled the backend.
+        let deliver = async {
+            server.send(&key.request()).await?;
+            server.stream.read(&mut [0]).await
+        };
+        let _ = timeout(CANCEL_TIMEOUT, deliver).await;
+        if let Some(cancel) = self.cancel.as_ref().filter(|_| is_guarded) {
+            self.hold(Some(cancel.hold), Instant::now() + OUTCOME_TIMEOUT);
+        }
+        Ok(())
+    }
+
+    /// Waits until the backend is not waiting for standbys, and returns what it does then.
+    async fn await_commit(&self, address: &str, pid: u32) -> Result<Activity, Refusal> {
+        let inspector = Inspector::new(&self.connector, address, self.epoch);
+        let mut activity = inspector.activity(pid).await;
+        let (deadline, mut interval) = (Instant::now() + COMMIT_TIMEOUT, POLL_INTERVALS.0);
+        while activity == Activity::WaitsForStandbys {
+            if Instant::now() >= deadline {
+                let message =
+                    "the commit is still waiting for synchronous standbys and cannot be canceled";
+                return Err(Refusal::unknown(message.to_owned()));
+            }
+            sleep(interval).await;
+            interval = POLL_INTERVALS.1.min(interval * 2);
+            match inspector.activity(pid).await {
+                Activity::Unknown => {}
+                known => activity = known,
+            }
+        }
+        Ok(activity)
+    }
+
+    /// A barrier to run on this client's idle server connection, if the guard cannot open a connection of its own.
+    pub(crate) fn take_barrier(&self) -> Option<Barrier> {
+        let is_wanted = self.gate().accept_volunteer(self.epoch);
+        is_wanted.then(|| Barrier::start(self.connector.place.clone(), self.epoch))
+    }
+}
+
+impl Drop for CommitGuard {
+    fn drop(&mut self) {
+        self.abandon_cancel();
+    }
+}

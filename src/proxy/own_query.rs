@@ -1,0 +1,106 @@
+//! A query of the proxy's own on a client's server connection, while the session is idle.
+//!
+//! Its answer is always read to the end, however long that takes, so that no part of it reaches the client.
+
+use crate::commit_guard::Barrier;
+use crate::frames::{self, Broken, HEAD, message};
+use crate::login::columns;
+use crate::protocol::{backend, frontend};
+use crate::refusal::field;
+use crate::relay::{ANSWER_MAX, Row};
+
+/// Why the proxy runs a query.
+enum Purpose {
+    /// To read the session's state, by the prepared statement with this name.
+    State(Vec<u8>),
+    /// To close that statement after an error has skipped the Close message.
+    Cleanup,
+    Barrier(Barrier),
+}
+
+/// What the bytes received so far lead to.
+pub(crate) enum Progress {
+    Incomplete,
+    /// These messages must be sent, and are answered too.
+    Send(Vec<u8>),
+    /// The server ends the session. Its error is the first of the unread messages.
+    Fatal,
+    /// The state query is complete; `None` if it failed.
+    State(Option<Vec<Row>>),
+    BarrierComplete,
+}
+
+pub(crate) struct OwnQuery {
+    purpose: Purpose,
+    /// Received and not parsed yet.
+    pub(crate) unread: Vec<u8>,
+    /// The number of ReadyForQuery messages still to come.
+    awaited: usize,
+    rows: Vec<Row>,
+    has_failed: bool,
+}
+
+impl OwnQuery {
+    /// For `messages` that begin with a Parse and end with their only Sync.
+    pub(crate) fn state(messages: &[u8]) -> Self {
+        let name = messages.get(HEAD..).unwrap_or_default().split(|b| *b == 0).next();
+        Self::new(Purpose::State(name.unwrap_or_default().to_vec()), 1)
+    }
+
+    pub(crate) fn barrier(barrier: Barrier) -> Self {
+        Self::new(Purpose::Barrier(barrier), Barrier::ANSWERS)
+    }
+
+    fn new(purpose: Purpose, awaited: usize) -> Self {
+        Self { purpose, unread: Vec::new(), awaited, rows: Vec::new(), has_failed: false }
+    }
+
+    /// Parses the whole messages in `unread`. Those that are meant for the client are appended to `for_client`.
+    pub(crate) fn advance(&mut self, for_client: &mut Vec<u8>) -> Result<Progress, Broken> {
+        let mut at = 0;
+        while self.awaited > 0
+            && let Some((tag, length)) = frames::head(&self.unread[at..])?
+        {
+            if length > ANSWER_MAX {
+                return Err(Broken);
+            }
+            let Some(whole) = self.unread.get(at..at + length) else { break };
+            let body = &whole[HEAD..];
+            match tag {
+                backend::ERROR_RESPONSE if field(body, b'V') == Some("FATAL") => {
+                    self.unread.drain(..at);
+                    return Ok(Progress::Fatal);
+                }
+                backend::ERROR_RESPONSE => self.has_failed = true,
+                backend::READY_FOR_QUERY => self.awaited -= 1,
+                backend::DATA_ROW => {
+                    let values = columns(body).into_iter();
+                    self.rows.push(values.map(|value| value.map(<[u8]>::to_vec)).collect());
+                }
+                backend::PARAMETER_STATUS | backend::NOTIFICATION_RESPONSE => {
+                    for_client.extend_from_slice(whole);
+                }
+                _ => {}
+            }
+            if let Purpose::Barrier(barrier) = &mut self.purpose {
+                barrier.observe(tag, body);
+            }
+            at += length;
+        }
+        self.unread.drain(..at);
+        Ok(if self.awaited > 0 { Progress::Incomplete } else { self.complete() })
+    }
+
+    fn complete(&mut self) -> Progress {
+        match &self.purpose {
+            Purpose::State(name) if self.has_failed => {
+                let close = message(frontend::CLOSE, &[b"S", &name[..], b"\0"].concat());
+                (self.purpose, self.awaited) = (Purpose::Cleanup, 1);
+                Progress::Send([close, message(frontend::SYNC, b"")].concat())
+            }
+            Purpose::State(_) => Progress::State(Some(std::mem::take(&mut self.rows))),
+            Purpose::Cleanup => Progress::State(None),
+            Purpose::Barrier(_) => Progress::BarrierComplete,
+        }
+    }
+}

@@ -1,0 +1,333 @@
+//! Commits that wait for synchronous standbys, and sessions that lose their backend.
+
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
+
+use super::*;
+
+const INSERT: &str = "INSERT INTO t VALUES (1) ON CONFLICT DO NOTHING";
+const COUNT: &str = "SELECT count(*)::text FROM t";
+
+type Outcome = Result<(), tokio_postgres::Error>;
+
+/// Whether the proxy can log in for its clients.
+#[derive(Clone, Copy, PartialEq)]
+enum Credentials {
+    Known,
+    Unknown,
+}
+
+/// A primary whose only synchronous standby is missing, and a proxy.
+struct Stalled {
+    primary: Postgres,
+    admin: Client,
+    way: Way,
+}
+
+impl Stalled {
+    async fn start(credentials: Credentials) -> Stalled {
+        Stalled::with(credentials, |_| {}).await
+    }
+
+    async fn with(credentials: Credentials, change: impl FnOnce(&mut Settings)) -> Stalled {
+        let primary = Postgres::primary();
+        server::psql(primary.port, "", "CREATE TABLE t (k int PRIMARY KEY)").expect("a table");
+        let way = Way::with(|settings| {
+            settings.wait = 10 * SOON;
+            let source = (credentials == Credentials::Known).then(|| primary.source());
+            settings.clusters[0].verifiers = source;
+            change(settings);
+        });
+        way.tell(led_by(1, &primary.server()));
+        let admin = primary.superuser().await;
+        admin.batch_execute("SET synchronous_commit = local").await.expect("a setting");
+        let stalled = Stalled { primary, admin, way };
+        stalled.stall().await;
+        stalled
+    }
+
+    async fn set_standbys(&self, names: &str) {
+        let set = format!("ALTER SYSTEM SET synchronous_standby_names = '{names}'");
+        self.admin.batch_execute(&set).await.expect("a setting");
+        self.admin.batch_execute("SELECT pg_reload_conf()").await.expect("a reload");
+    }
+
+    /// Returns once commits wait. The checkpointer turns that on, some time after the reload.
+    async fn stall(&self) {
+        self.set_standbys("missing").await;
+        let probe = self.primary.superuser().await;
+        let commits = tokio::spawn(async move {
+            let write = "SELECT pg_logical_emit_message(true, 'test', '')";
+            while probe.batch_execute(write).await.is_ok() {}
+        });
+        self.until_backends(1, "wait_event = 'SyncRep' AND usename = 'postgres'").await;
+        self.signal("pg_terminate_backend", "wait_event = 'SyncRep'").await;
+        commits.await.expect("the probe ends");
+    }
+
+    /// Ends all waits, as a standby does that has caught up.
+    async fn resume(&self) {
+        self.set_standbys("").await;
+    }
+
+    async fn until_backends(&self, count: usize, condition: &str) {
+        let sql = format!("SELECT count(*)::text FROM pg_stat_activity WHERE {condition}");
+        until(condition, async || ask(&self.admin, &sql).await == count.to_string()).await;
+    }
+
+    async fn signal(&self, function: &str, condition: &str) {
+        let sql = format!("SELECT {function}(pid) FROM pg_stat_activity WHERE {condition}");
+        self.admin.batch_execute(&sql).await.expect("a signal");
+    }
+
+    async fn client(&self, setup: &str) -> Arc<Client> {
+        let client = enter(self.way.rw).await;
+        client.batch_execute(setup).await.expect(setup);
+        Arc::new(client)
+    }
+
+    async fn until_commits_wait(&self, count: usize) {
+        self.until_backends(count, "wait_event = 'SyncRep' AND query NOT LIKE '%barrier%'").await;
+    }
+
+    async fn until_barrier_waits(&self) {
+        self.until_backends(1, "wait_event = 'SyncRep' AND query LIKE '%barrier%'").await;
+    }
+
+    /// Repeats the insert in another session, which PostgreSQL acknowledges at once, and checks that the proxy does not.
+    async fn held_repetition(&self, client: &Arc<Client>) -> JoinHandle<Outcome> {
+        assert_eq!(ask(&self.admin, COUNT).await, "1");
+        let mut repetition = run(client, &format!("{INSERT} -- again"));
+        self.until_backends(1, "state LIKE 'idle%' AND query LIKE '%again'").await;
+        assert_pending(&mut repetition).await;
+        repetition
+    }
+}
+
+fn run(client: &Arc<Client>, sql: &str) -> JoinHandle<Outcome> {
+    let (client, sql) = (client.clone(), sql.to_owned());
+    tokio::spawn(async move { client.batch_execute(&sql).await })
+}
+
+async fn outcome(statement: JoinHandle<Outcome>) -> String {
+    match timeout(SOON, statement).await.expect("an outcome").expect("a task") {
+        Ok(()) => "success".to_owned(),
+        Err(error) => told(&error).0,
+    }
+}
+
+async fn assert_pending(statement: &mut JoinHandle<Outcome>) {
+    let early = timeout(SOON / 100, statement).await;
+    assert!(early.is_err(), "answered: {early:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_commit_that_waits_for_standbys_is_not_cancelled() {
+    let stalled = Stalled::start(Credentials::Known).await;
+    let way = &stalled.way;
+    // The local member is on timeline 1, so in epoch 2 the proxy has to log in as the client.
+    for epoch in [1, 2] {
+        way.tell(led_by(epoch, &stalled.primary.server()));
+        let cases = [
+            ("", "INSERT INTO t VALUES (#)"),
+            ("SET client_min_messages = error", "INSERT INTO t VALUES (#)"),
+            ("BEGIN; INSERT INTO t VALUES (#)", "COMMIT"),
+            ("", "DO $$BEGIN INSERT INTO t VALUES (#); COMMIT; END$$"),
+        ];
+        let mut commits = Vec::new();
+        for (i, (setup, commit)) in cases.iter().enumerate() {
+            let key = format!("{epoch}{i}");
+            let client = stalled.client(&setup.replace('#', &key)).await;
+            commits.push((client.cancel_token(), run(&client, &commit.replace('#', &key))));
+        }
+        let waiting = cases.len() * epoch as usize;
+        stalled.until_commits_wait(waiting).await;
+        let cancels = commits.into_iter().map(async |(token, commit)| {
+            cancel_by(way.rw, &token).await;
+            outcome(commit).await
+        });
+        assert_eq!(futures_util::future::join_all(cancels).await, ["08007"; 4]);
+        stalled.until_commits_wait(waiting).await;
+        assert_eq!(ask(&stalled.admin, COUNT).await, "0");
+    }
+    assert_eq!(ask(&enter(way.rw).await, COUNT).await, "0");
+    stalled.until_backends(0, "usename = 'app' AND application_name = 'hanode proxy'").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn other_statements_are_cancelled_while_standbys_are_missing() {
+    for credentials in [Credentials::Known, Credentials::Unknown] {
+        let stalled = Stalled::start(credentials).await;
+        for setup in ["", "BEGIN; INSERT INTO t VALUES (1)"] {
+            let client = stalled.client(setup).await;
+            let sleep = run(&client, "SELECT generate_series(1, 20000); SELECT pg_sleep(600)");
+            stalled.until_backends(1, "wait_event = 'PgSleep'").await;
+            cancel_by(stalled.way.rw, &client.cancel_token()).await;
+            assert_eq!(outcome(sleep).await, "57014");
+            assert_eq!(outcome(run(&stalled.client("").await, COUNT)).await, "success");
+        }
+    }
+}
+
+/// Without credentials the proxy cannot look at the backend, so the cancel request always hits the wait.
+#[tokio::test(flavor = "multi_thread")]
+async fn replies_are_held_after_a_cancel_has_interrupted_a_commit() {
+    let stalled = Stalled::start(Credentials::Unknown).await;
+    let (writer, other) =
+        (stalled.client("SET client_min_messages = error").await, stalled.client("").await);
+    let mut commit = run(&writer, INSERT);
+    stalled.until_commits_wait(1).await;
+    // The barrier runs on the only idle session.
+    other.batch_execute("BEGIN").await.expect("a transaction");
+    cancel_by(stalled.way.rw, &writer.cancel_token()).await;
+    stalled.until_barrier_waits().await;
+    let repetition = stalled.held_repetition(&other).await;
+    assert_pending(&mut commit).await;
+    stalled.resume().await;
+    assert_eq!([outcome(commit).await, outcome(repetition).await], ["success"; 2]);
+    let left = "SELECT count(*) || current_setting('client_min_messages') \
+                FROM pg_prepared_statements WHERE name LIKE 'quorate%'";
+    assert_eq!(ask(&writer, left).await, "0error");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn replies_are_held_after_a_waiting_backend_is_terminated() {
+    let stalled = Stalled::start(Credentials::Known).await;
+    let (writer, other) =
+        (stalled.client("SET client_min_messages = error").await, stalled.client("").await);
+    let commit = run(&writer, INSERT);
+    stalled.until_commits_wait(1).await;
+    stalled.signal("pg_terminate_backend", "wait_event = 'SyncRep'").await;
+    assert_eq!(outcome(commit).await, "08007");
+    let repetition = stalled.held_repetition(&other).await;
+    stalled.resume().await;
+    assert_eq!(outcome(repetition).await, "success");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn replies_that_are_held_when_the_epoch_ends_are_never_delivered() {
+    let stalled = Stalled::start(Credentials::Known).await;
+    let (writer, other) = (stalled.client("").await, stalled.client("").await);
+    let idle = stalled.client("").await;
+    writer.batch_execute("SET statement_timeout = '1s'").await.expect("a setting");
+    let commit = run(&writer, &format!("DO $$BEGIN {INSERT}; COMMIT; END$$"));
+    stalled.until_barrier_waits().await;
+    let repetition = stalled.held_repetition(&other).await;
+    stalled.way.tell(led_by(2, &stalled.primary.server()));
+    assert_eq!([outcome(commit).await, outcome(repetition).await], ["08007"; 2]);
+    // The gate is open in the next epoch.
+    assert_eq!(outcome(run(&idle, COUNT)).await, "success");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_does_not_wait_for_held_replies_forever() {
+    let stalled = Stalled::with(Credentials::Known, |settings| settings.wait = SOON / 10).await;
+    let commit = run(&stalled.client("").await, INSERT);
+    stalled.until_commits_wait(1).await;
+    stalled.signal("pg_cancel_backend", "wait_event = 'SyncRep'").await;
+    assert_eq!(outcome(commit).await, "08007");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backend_that_ignores_a_cancel_stalls_nobody() {
+    let stalled = Stalled::start(Credentials::Known).await;
+    stalled.resume().await;
+    // The barrier must also work where its first choice is forbidden.
+    let revoke = "DO $$DECLARE f regprocedure; BEGIN \
+                  FOR f IN SELECT oid FROM pg_proc WHERE proname = 'pg_logical_emit_message' LOOP \
+                  EXECUTE 'REVOKE EXECUTE ON FUNCTION ' || f || ' FROM PUBLIC'; END LOOP; END$$";
+    stalled.admin.batch_execute(revoke).await.expect("a revocation");
+    let (deaf, other) = (stalled.client("").await, stalled.client("").await);
+    let ignores = "DO $$BEGIN PERFORM pg_sleep(600); \
+                   EXCEPTION WHEN query_canceled THEN PERFORM pg_sleep(600); END$$";
+    let sleep = run(&deaf, ignores);
+    stalled.until_backends(1, "wait_event = 'PgSleep'").await;
+    cancel_by(stalled.way.rw, &deaf.cancel_token()).await;
+    assert_eq!(outcome(run(&other, COUNT)).await, "success");
+    assert!(!sleep.is_finished());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cut_off_primary_answers_nobody_until_contact_returns() {
+    let stalled = Stalled::start(Credentials::Known).await;
+    stalled.resume().await;
+    let hasty = Way::with(|settings| settings.wait = SOON / 100);
+    let (way, connected) = (&stalled.way, led_by(1, &stalled.primary.server()));
+    let cut_off = Cluster { cut_off: true, ..connected.clone() };
+    hasty.tell(cut_off.clone());
+    let (idle, open) = (stalled.client("").await, stalled.client("BEGIN").await);
+    way.tell(cut_off.clone());
+    for port in [hasty.rw, hasty.ro] {
+        let (code, text) = refused(port, USER).await;
+        assert!(code == "57P03" && text.contains("cut off"), "{code} {text}");
+    }
+    trouble::until_clients_wait(way).await;
+    let (mut insert, mut read) = (run(&idle, INSERT), run(&open, COUNT));
+    assert_pending(&mut insert).await;
+    assert_pending(&mut read).await;
+    assert_eq!(ask(&stalled.admin, COUNT).await, "0");
+    way.tell(connected.clone());
+    assert_eq!([outcome(insert).await, outcome(read).await], ["success"; 2]);
+
+    way.tell(cut_off);
+    trouble::until_clients_wait(way).await;
+    let read = run(&open, "SELECT 'late'");
+    stalled.until_backends(1, "state = 'idle in transaction' AND query LIKE '%late%'").await;
+    way.tell(Cluster { ended: true, ..connected });
+    way.tell(led_by(2, &stalled.primary.server()));
+    // 40001 if the epoch ended before the proxy had read the reply.
+    let outcome = outcome(read).await;
+    assert!(outcome == "08007" || outcome == "40001", "{outcome}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_terminated_backend_is_reported_as_postgresql_does() {
+    let stalled = Stalled::start(Credentials::Known).await;
+    for setup in ["", "BEGIN"] {
+        let sleep = run(&stalled.client(setup).await, "SELECT pg_sleep(600)");
+        stalled.until_backends(1, "wait_event = 'PgSleep'").await;
+        stalled.signal("pg_terminate_backend", "wait_event = 'PgSleep'").await;
+        let error = timeout(SOON, sleep).await.expect("an end").expect("a task").unwrap_err();
+        let (code, text) = told(&error);
+        assert!(code == "57P01" && text.contains("administrator command"), "{code} {text}");
+    }
+    // No commit was interrupted, so nothing is held.
+    assert_eq!(outcome(run(&stalled.client("").await, COUNT)).await, "success");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_is_told_the_process_id_of_its_backend() {
+    let primary = Postgres::primary();
+    let way = Way::with(|_| {});
+    way.tell(led_by(1, &primary.server()));
+    let mut stream = TcpStream::connect(way.rw).await.expect("a connection");
+    stream.write_all(&start(b"user\0postgres\0application_name\0me\0\0")).await.expect("a login");
+    let pid = loop {
+        let tag = stream.read_u8().await.expect("a message");
+        let mut body = vec![0; stream.read_u32().await.expect("a length") as usize - 4];
+        stream.read_exact(&mut body).await.expect("a body");
+        if tag == b'K' {
+            break u32::from_be_bytes(*body.first_chunk().expect("a process ID"));
+        }
+    };
+    let real = "SELECT pid::text FROM pg_stat_activity WHERE application_name = 'me'";
+    assert_eq!(ask(&primary.superuser().await, real).await, pid.to_string());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_state_query_that_hangs_does_not_end_the_session() {
+    let stalled = Stalled::start(Credentials::Known).await;
+    let client = stalled.client("").await;
+    let locker = stalled.primary.superuser().await;
+    let lock = "BEGIN; LOCK pg_catalog.pg_prepared_statements IN ACCESS EXCLUSIVE MODE";
+    locker.batch_execute(lock).await.expect("a lock");
+    client.batch_execute("SET work_mem = '3MB'").await.expect("a setting");
+    stalled.until_backends(1, "wait_event_type = 'Lock'").await;
+    assert_eq!(outcome(run(&client, "SELECT 1")).await, "success");
+    let bound = || stalled.way.proxy.ledger().accounts()[0].bound;
+    assert_eq!(bound(), 1);
+    locker.batch_execute("ROLLBACK").await.expect("a rollback");
+    client.batch_execute("SET work_mem = '4MB'").await.expect("a setting");
+    until("the session can move again", async || bound() == 0).await;
+    assert_eq!(ask(&client, "SHOW work_mem").await, "4MB");
+}
