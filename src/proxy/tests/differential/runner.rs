@@ -92,9 +92,11 @@ impl Run<'_> {
 
     /// Waits because a backend exits some time after its connection was closed.
     fn check_backends(&mut self, usage: Usage) -> Result<(), String> {
-        let (role_max, total_max) = match self.port.is_pooled() {
-            true => (POOL_SIZE + usage.pinned, usize::MAX),
-            false => (usage.connected, usage.connected),
+        let (role_max, total_max) = match self.port {
+            Port::Pool => (POOL_SIZE + usage.pinned, usize::MAX),
+            // One more connection polls the server's LSN.
+            Port::Auto => (POOL_SIZE + usage.pinned + 1, usize::MAX),
+            Port::Direct | Port::Rw => (usage.connected, usage.connected),
         };
         wait_until(|| self.cluster.monitor.check_backends(role_max, total_max))
     }
