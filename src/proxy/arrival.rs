@@ -1,14 +1,18 @@
 //! From a client's first byte to the packet by which it wants a session: whose connection a load balancer says it is,
 //! and whether it encrypts.
 
+use std::net::IpAddr;
+
 use tokio::io::AsyncReadExt as _;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 use tracing::debug;
 
+use crate::account::count;
 use crate::balancer::{self, Header, Network};
 use crate::certificate::Certificate;
-use crate::login::Failure;
+use crate::hba::{self, ClientAddress};
+use crate::login::{Failure, log_refusal};
 use crate::neighbours;
 use crate::opening::{Opening, Replication, Start};
 use crate::refusal::Refusal;
@@ -67,7 +71,8 @@ struct Asked {
     gss: bool,
 }
 
-/// Leads a client to its first packet, all within the time for a login. `None` where it wants no session.
+/// Leads a client to its first packet, all within the time for a login. `None` where it wants no session, or
+/// was refused here.
 pub(crate) async fn arrive(
     mut client: Wire,
     port: &Port,
@@ -78,28 +83,39 @@ pub(crate) async fn arrive(
         let message = format!("no startup packet came within {} ms", port.login.as_millis());
         Refusal::protocol(message)
     };
-    let mut asked = Asked::default();
+    let (mut asked, peer) = (Asked::default(), connected.address);
     let begun = timeout_at(deadline, begin(&mut client, port, connected)).await;
     let mut next = begun.unwrap_or_else(|_| Err(late()));
     loop {
         match next {
             Ok(Next::Nothing) => return None,
-            Ok(Next::Start(start)) => {
-                return Some(Arrived { client, wish: Ok(Wish::Session(start)) });
+            Ok(Next::Start(mut start)) => {
+                let Err(failure) = admit(&mut client, port, connected, peer, &mut start).await
+                else {
+                    return Some(Arrived { client, wish: Ok(Wish::Session(start)) });
+                };
+                log_refusal(port, connected, &start.user, &failure);
+                if let Failure::Refused(refusal) = failure {
+                    count(&port.place.counts.refused);
+                    client.refuse(&refusal).await;
+                }
+                return None;
             }
             Err(refusal) => return Some(Arrived { client, wish: Err(refusal) }),
             Ok(Next::Say) => {}
-            Ok(Next::Pass(direct)) => match pass(&mut client, port, connected, direct).await {
-                Ok(Some(tunnel)) => {
-                    return Some(Arrived { client, wish: Ok(Wish::Tunnel(tunnel)) });
+            Ok(Next::Pass(direct)) => {
+                match pass(&mut client, port, connected, peer, direct).await {
+                    Ok(Some(tunnel)) => {
+                        return Some(Arrived { client, wish: Ok(Wish::Tunnel(tunnel)) });
+                    }
+                    // It may go on in clear text. The wait for a server was not its own.
+                    Ok(None) => deadline = Instant::now() + port.login,
+                    Err(Failure::Refused(refusal)) => {
+                        return Some(Arrived { client, wish: Err(refusal) });
+                    }
+                    Err(_) => return None,
                 }
-                // It may go on in clear text. The wait for a server was not its own.
-                Ok(None) => deadline = Instant::now() + port.login,
-                Err(Failure::Refused(refusal)) => {
-                    return Some(Arrived { client, wish: Err(refusal) });
-                }
-                Err(_) => return None,
-            },
+            }
             Ok(Next::Encrypt(certificate, direct)) => {
                 asked.tls = true;
                 let greeted = timeout_at(deadline, client.encrypt(&certificate, direct)).await;
@@ -119,15 +135,54 @@ pub(crate) async fn arrive(
     }
 }
 
+/// Applies the proxy's limits and `pg_hba.conf` to a startup message.
+async fn admit(
+    client: &mut Wire,
+    port: &Port,
+    connected: &mut Connected,
+    peer: IpAddr,
+    start: &mut Start,
+) -> Result<(), Failure> {
+    let (entrance, is_encrypted) = (&port.entrance, client.stream.is_encrypted());
+    connected.database = start.database();
+    if start.replication != Replication::No && port.only_reads() {
+        let hint = "Connect to the member itself, or to the port for writes.";
+        let message = "replication is not served on a port for reads";
+        return Err(Refusal::unsupported(message, hint).into());
+    }
+    if entrance.encryption_required && !is_encrypted {
+        return Err(Refusal::plain(passes(port) || entrance.certificate.borrow().is_some()).into());
+    }
+    connected.admit(&port.place.settings.name, &start.user)?;
+    let address = ClientAddress { address: connected.address, peer };
+    start.admission = tokio::select! {
+        biased;
+        admission = hba::check_login(port, address, is_encrypted, start) => admission?,
+        () = client.gone() => return Err(Failure::Gone),
+    };
+    // The primary may stand in for a standby, and a standby may be promoted: a write must not work by chance.
+    if port.only_reads() {
+        start.only_read();
+    }
+    Ok(())
+}
+
 /// Finds the server that a client encrypts with, and tells it whether it can.
 async fn pass(
     client: &mut Wire,
     port: &Port,
     connected: &mut Connected,
+    peer: IpAddr,
     direct: Direct,
 ) -> Result<Option<Tunnel>, Failure> {
     connected.admit(&port.place.settings.name, "")?;
-    let tunnel = tunnel::open(client, port, !direct).await?;
+    let address = ClientAddress { address: connected.address, peer };
+    let may_encrypt = tokio::select! {
+        biased;
+        checked = hba::check_tunnel(port, address) => checked?,
+        () = client.gone() => return Err(Failure::Gone),
+    };
+    let tunnel = if may_encrypt { tunnel::open(client, port, !direct).await? } else { None };
     if !direct {
         client.send(if tunnel.is_some() { b"S" } else { b"N" }).await.map_err(|_| Failure::Gone)?;
     }
@@ -181,7 +236,7 @@ async fn begin(client: &mut Wire, port: &Port, connected: &mut Connected) -> Res
 async fn open(
     client: &mut Wire,
     port: &Port,
-    connected: &mut Connected,
+    connected: &Connected,
     asked: &mut Asked,
 ) -> Result<Next, Refusal> {
     let (entrance, address) = (&port.entrance, connected.address);
@@ -196,25 +251,7 @@ async fn open(
                 return Err(Refusal::protocol(text));
             }
             Err(refusal) => return Err(refusal),
-            Ok(Opening::Start(mut start)) => {
-                if start.replication != Replication::No && port.only_reads() {
-                    let hint = "Connect to the member itself, or to the port for writes.";
-                    let message = "replication is not served on a port for reads";
-                    return Err(Refusal::unsupported(message, hint));
-                }
-                if entrance.encryption_required && !client.stream.is_encrypted() {
-                    return Err(Refusal::plain(
-                        passes(port) || entrance.certificate.borrow().is_some(),
-                    ));
-                }
-                connected.admit(&port.place.settings.name, &start.user)?;
-                connected.database = start.database();
-                // The primary may stand in for a standby, and a standby may be promoted: a write must not work by chance.
-                if port.only_reads() {
-                    start.only_read();
-                }
-                return Ok(Next::Start(start));
-            }
+            Ok(Opening::Start(start)) => return Ok(Next::Start(start)),
             // Most clients ask for this without encryption, whatever else they do.
             Ok(Opening::Cancel(key)) => {
                 if !port.sessions.cancel(&key).await {

@@ -6,27 +6,38 @@
 //! before the client hears that it is in.
 
 use std::fmt;
+use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::time::timeout;
 
+use crate::credentials::{CredentialRegistry, RoleId};
 use crate::frames::{HEAD, message};
+use crate::hba::{Admission, Authenticator, Challenge};
 use crate::opening::{Key, Replication, Start};
+use crate::protocol::{backend, frontend};
 use crate::refusal::{Refusal, field};
 use crate::role::{Said, find_out};
-use crate::scram::{self, Door, Guest, Keys, ServerFirst};
+use crate::scram::{self, Door, Guest, Keys, ServerFirst, Verifier};
 use crate::stream::Known;
-use crate::verifiers::Verifiers;
+use crate::verifiers::{QueryError, Unavailable, Verifiers, simple_query};
 use crate::wire::Wire;
 
-#[allow(unused_imports)]
 pub(crate) use crate::login_log::log_refusal;
 pub(crate) use crate::role::{Role, columns};
 
 /// Numbers of questions at a login (PostgreSQL manual, section 55.7, AuthenticationSASL and following).
+const OK: u32 = 0;
 const PASSWORD: u32 = 3;
+const MD5: u32 = 5;
 const SASL: u32 = 10;
 const CONTINUE: u32 = 11;
 const FINAL: u32 = 12;
+
+/// Reads the OID of the session's role, under any settings that the client may have chosen and without privileges.
+const ROLE_OID: &str = "SET LOCAL statement_timeout = 0; SET TRANSACTION ISOLATION LEVEL READ COMMITTED; \
+                        SELECT pg_catalog.to_regrole(pg_catalog.quote_ident(session_user))::pg_catalog.oid";
+const ROLE_OID_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why there is no session yet.
 #[derive(Debug)]
@@ -120,100 +131,208 @@ pub(crate) async fn enter(
     verifiers: Option<&Verifiers>,
     proved: &mut Option<Proved>,
 ) -> Result<Entered, Failure> {
-    let mut entered = admit(client, server, start, verifiers, proved).await?;
+    let mut entered = match proved {
+        Some(Proved { keys, last }) => {
+            let mut entered = again(server, start, keys).await?;
+            entered.okay.splice(..0, last.iter().copied());
+            entered
+        }
+        None => {
+            let login = ClientLogin { client, start, verifiers, proved, negotiation: Vec::new() };
+            login.authenticate(server).await?
+        }
+    };
     if start.replication != Replication::No {
         // It goes on from where it was, which only its client knows.
         entered.keys = None;
     }
+    if let Some(keys) = entered.keys.take_if(|keys| keys.role.is_none()) {
+        let id = RoleId { oid: role_oid(&mut entered.server).await?, name: start.user.clone() };
+        let unshared = CredentialRegistry::default();
+        entered.keys =
+            Some(verifiers.map_or(&unshared, Verifiers::credentials).register(&id, keys));
+    }
     Ok(entered)
 }
 
-async fn admit(
-    client: &mut Wire,
-    mut server: Wire,
-    start: &Start,
-    verifiers: Option<&Verifiers>,
-    proved: &mut Option<Proved>,
-) -> Result<Entered, Failure> {
-    if let Some(Proved { keys, last }) = proved {
-        let mut entered = again(server, start, keys).await?;
-        entered.okay.splice(..0, last.iter().copied());
-        return Ok(entered);
-    }
-    let mut spoken = false;
-    loop {
-        let said = tokio::select! {
-            said = server.message() => said,
-            answer = client.message() => {
-                let (tag, answer) = answer.map_err(|_| Failure::Gone)?;
-                if tag != b'p' || !spoken {
-                    let message = format!("expected password response, got message type {tag}");
-                    return Err(Refusal::protocol(message).into());
-                }
-                // If that fails the server may have said why.
-                let _ = server.send(&answer).await;
-                continue;
-            }
-        };
-        let (tag, mut said) = match said {
-            Ok(said) => said,
-            Err(error) if !spoken => return Err(gone(error)),
-            Err(error) => {
-                let message = format!("the server went away during the login: {error}");
-                return Err(Refusal::nobody(message).into());
-            }
-        };
-        if request(tag, &said) == Some(SASL) && !spoken && offers(&said, scram::NAME) {
-            if let Some(verifiers) = verifiers
-                && let Some(verifier) = verifiers.of(&start.user, false).await
-            {
-                let known = (verifiers, verifier);
-                return stand_between(client, server, start, &said, known, proved).await;
-            }
-            // A login cannot be bound to two connections, and a client that encrypts would take that for an attack.
-            if client.stream.is_encrypted() && offers(&said, scram::BOUND_NAME) {
-                return speak_for(client, server, start, &said, proved).await;
-            }
-            said = offer(false);
-        }
-        if tag == b'R' && !server.stream.is_trusted() {
-            return Err(stranger());
-        }
-        match request(tag, &said) {
-            Some(0) => return settle(server, start, said, None).await,
-            _ if tag == b'E' && !spoken && is_passing(&said[HEAD..]) => {
-                let why = field(&said[HEAD..], b'M').unwrap_or("it starts or ends");
-                return Err(Failure::Elsewhere(why.to_owned()));
-            }
-            _ if tag == b'E' => return Err(Failure::Words(said)),
-            _ => {}
-        }
-        client.send(&said).await.map_err(|_| Failure::Gone)?;
-        spoken = true;
-    }
+/// The authentication of a client at one server.
+struct ClientLogin<'a> {
+    client: &'a mut Wire,
+    start: &'a Start,
+    verifiers: Option<&'a Verifiers>,
+    proved: &'a mut Option<Proved>,
+    /// The server's NegotiateProtocolVersion. It is held back until the first authentication request, because another
+    /// server may have to be tried until then and the client accepts only one.
+    negotiation: Vec<u8>,
 }
 
-/// Lets the client in by its verifier, and logs in for it.
-async fn stand_between(
-    client: &mut Wire,
-    mut server: Wire,
-    start: &Start,
-    offered: &[u8],
-    (verifiers, mut verifier): (&Verifiers, scram::Verifier),
-    proved: &mut Option<Proved>,
-) -> Result<Entered, Failure> {
-    let (guest, asked) = shake(&mut server, offered).await?;
-    // A password may have been changed: with another salt, always.
-    if !verifier.is_of(&asked) {
-        let anew = verifiers.of(&start.user, true).await.filter(|verifier| verifier.is_of(&asked));
-        verifier =
-            anew.ok_or_else(|| Failure::Elsewhere("its passwords are just changed".to_owned()))?;
+impl ClientLogin<'_> {
+    async fn authenticate(mut self, mut server: Wire) -> Result<Entered, Failure> {
+        let (number, mut first) = loop {
+            let (tag, said) = server.message().await.map_err(gone)?;
+            match (tag, request(tag, &said)) {
+                (_, Some(number)) => break (number, said),
+                (backend::ERROR_RESPONSE, _) => return Err(refused(said)),
+                (backend::NEGOTIATE_PROTOCOL_VERSION, _) => self.negotiation = said,
+                _ => {}
+            }
+        };
+        let challenge = match number {
+            OK => Challenge::None,
+            PASSWORD => Challenge::Cleartext,
+            MD5 => Challenge::Md5,
+            SASL if offers(&first, scram::NAME) => Challenge::Scram,
+            _ => Challenge::Other,
+        };
+        let authenticator = self.start.admission.authenticator(challenge, &server).await?;
+        if challenge == Challenge::Scram {
+            let verifier = self.verifier(false).await;
+            // A relayed exchange cannot be bound to both connections, which an encrypting client takes for an attack.
+            // Nor may the mechanisms offered to such a client depend on whether its role exists.
+            let intercepts = self.client.stream.is_encrypted()
+                && (verifier.is_ok() || offers(&first, scram::BOUND_NAME));
+            let verifier = verifier.ok().flatten();
+            if verifier.is_some() || intercepts {
+                return self.intercept_scram(server, &first, verifier).await;
+            }
+            first = offer(false);
+        }
+        if !server.stream.is_trusted() {
+            return Err(stranger());
+        }
+        match (challenge, authenticator) {
+            (_, Authenticator::Proxy) => self.demand_password(server, first).await,
+            (Challenge::None, _) => {
+                settle(server, self.start, [self.negotiation, first].concat(), None).await
+            }
+            _ => self.relay(server, first, challenge).await,
+        }
     }
-    let (last, keys) = prove_to_us(client, start, verifier).await?;
-    *proved = Some(Proved { keys: keys.clone(), last: last.clone() });
-    prove(&mut server, guest, &keys, &asked).await?;
-    let okay = [last, let_in(&mut server).await?].concat();
-    settle(server, start, okay, Some(keys)).await
+
+    async fn verifier(&self, anew: bool) -> Result<Option<Verifier>, Unavailable> {
+        // The catalog cannot be queried for a name that is not UTF-8.
+        let user = std::str::from_utf8(self.start.names().0).map_err(|_| Unavailable)?;
+        let password = self.verifiers.ok_or(Unavailable)?.password(user, anew).await?;
+        Ok(password.map(|password| password.verifier))
+    }
+
+    async fn negotiate(&mut self) -> Result<(), Failure> {
+        let negotiation = std::mem::take(&mut self.negotiation);
+        self.client.send(&negotiation).await.map_err(|_| Failure::Gone)
+    }
+
+    /// Verifies the client's password in the proxy. Returns the last message of the exchange, and the keys.
+    async fn verify(&mut self, verifier: Verifier) -> Result<(Vec<u8>, Keys), Failure> {
+        self.negotiate().await?;
+        let (last, keys) = exchange(self.client, self.start, verifier).await?;
+        *self.proved = Some(Proved { keys: keys.clone(), last: last.clone() });
+        Ok((last, keys))
+    }
+
+    /// Authenticates a client whose rule requires a password at a server that trusts the proxy.
+    async fn demand_password(mut self, server: Wire, okay: Vec<u8>) -> Result<Entered, Failure> {
+        let verifier = self.verifier(true).await.map_err(|_| Admission::unverifiable())?;
+        let verifier = verifier.unwrap_or_else(|| Verifier::mock(self.start.names().0, None));
+        let (last, keys) = self.verify(verifier).await?;
+        settle(server, self.start, [last, okay].concat(), Some(keys)).await
+    }
+
+    /// Runs one SCRAM exchange with the server and another with the client.
+    async fn intercept_scram(
+        mut self,
+        mut server: Wire,
+        offered: &[u8],
+        cached: Option<Verifier>,
+    ) -> Result<Entered, Failure> {
+        let (guest, asked) = shake(&mut server, offered).await?;
+        let was_known = cached.is_some();
+        // A new password always has a new salt.
+        let mut verifier = cached.filter(|verifier| verifier.is_of(&asked));
+        if let Some(verifiers) = self.verifiers.filter(|_| was_known && verifier.is_none()) {
+            verifiers.forget(&String::from_utf8_lossy(self.start.names().0));
+            verifier = self.verifier(true).await.ok().flatten().filter(|v| v.is_of(&asked));
+        }
+        // The local member may lag, so only the server's salt shows that a role has no password.
+        let user = self.start.names().0;
+        if verifier.is_none()
+            && let Some(verifiers) = self.verifiers
+            && verifiers.control_file().await.is_some_and(|file| asked.is_mock(user, &file))
+        {
+            verifier = Some(Verifier::mock(user, Some(&asked)));
+        }
+        let (last, keys) = match verifier {
+            Some(verifier) => self.verify(verifier).await?,
+            None if was_known => {
+                let why = "the local member has not replayed the role's new password yet";
+                return Err(Failure::Elsewhere(why.to_owned()));
+            }
+            None => (Vec::new(), self.ask_for_password(&asked).await?),
+        };
+        prove(&mut server, guest, &keys, &asked).await?;
+        let okay = [last, let_in(&mut server).await?].concat();
+        settle(server, self.start, okay, Some(keys)).await
+    }
+
+    /// Asks an encrypting client for its password, and derives the keys from it.
+    async fn ask_for_password(&mut self, asked: &ServerFirst) -> Result<Keys, Failure> {
+        self.negotiate().await?;
+        let question = message(backend::AUTHENTICATION, &PASSWORD.to_be_bytes());
+        self.client.send(&question).await.map_err(|_| Failure::Gone)?;
+        let (answer, asked) = (answer(self.client).await?, asked.clone());
+        // That takes milliseconds, in which others wait.
+        let derive =
+            move || Keys::of_password(answer.split(|b| *b == 0).next().unwrap_or_default(), &asked);
+        let Ok(Ok(keys)) = tokio::task::spawn_blocking(derive).await else {
+            let text = "the server's SCRAM iteration count is out of range";
+            return Err(Refusal::unsupported(
+                text,
+                "Set the password with a lower scram_iterations.",
+            )
+            .into());
+        };
+        *self.proved = Some(Proved { keys: keys.clone(), last: Vec::new() });
+        Ok(keys)
+    }
+
+    /// Passes the authentication messages between client and server.
+    async fn relay(
+        mut self,
+        mut server: Wire,
+        first: Vec<u8>,
+        challenge: Challenge,
+    ) -> Result<Entered, Failure> {
+        self.negotiate().await?;
+        self.client.send(&first).await.map_err(|_| Failure::Gone)?;
+        let mut awaits_answer = true;
+        loop {
+            let said = tokio::select! {
+                said = server.message() => said,
+                answer = answer(self.client), if awaits_answer => {
+                    // If that fails the server may have said why.
+                    let _ = server.send(&message(frontend::PASSWORD, &answer?)).await;
+                    awaits_answer = false;
+                    continue;
+                }
+            };
+            let (tag, said) = said.map_err(lost(false))?;
+            match request(tag, &said) {
+                Some(OK) => return settle(server, self.start, said, None).await,
+                Some(number) => awaits_answer = number != FINAL,
+                None if tag == backend::ERROR_RESPONSE => {
+                    // The proxy refuses wrong passwords of existing roles itself. The two errors must look alike.
+                    let is_masked = challenge == Challenge::Scram
+                        && self.verifiers.is_some()
+                        && field(&said[HEAD..], b'C') == Some("28P01");
+                    return Err(match is_masked {
+                        true => Refusal::password(&self.start.user).into(),
+                        false => Failure::Words(said),
+                    });
+                }
+                None => {}
+            }
+            self.client.send(&said).await.map_err(|_| Failure::Gone)?;
+        }
+    }
 }
 
 /// Has a client prove by its verifier who it is. Returns what it is to be told of that once it is in, and what the
@@ -221,7 +340,17 @@ async fn stand_between(
 pub(crate) async fn prove_to_us(
     client: &mut Wire,
     start: &Start,
-    verifier: scram::Verifier,
+    verifier: Verifier,
+) -> Result<(Vec<u8>, Keys), Failure> {
+    start.admission.check_scram()?;
+    exchange(client, start, verifier).await
+}
+
+/// Runs the server's side of SCRAM with a client.
+async fn exchange(
+    client: &mut Wire,
+    start: &Start,
+    verifier: Verifier,
 ) -> Result<(Vec<u8>, Keys), Failure> {
     let broken = |_| Refusal::protocol("malformed SCRAM message");
     let end_point = client.stream.end_point().map(<[u8]>::to_vec);
@@ -243,30 +372,6 @@ pub(crate) async fn prove_to_us(
     Ok((last, keys))
 }
 
-/// Asks a client that encrypts for its password, and logs in for it.
-async fn speak_for(
-    client: &mut Wire,
-    mut server: Wire,
-    start: &Start,
-    offered: &[u8],
-    proved: &mut Option<Proved>,
-) -> Result<Entered, Failure> {
-    let (guest, asked) = shake(&mut server, offered).await?;
-    let question = message(b'R', &PASSWORD.to_be_bytes());
-    client.send(&question).await.map_err(|_| Failure::Gone)?;
-    let answer = answer(client).await?;
-    let password = answer.split(|b| *b == 0).next().unwrap_or_default();
-    let password = String::from_utf8_lossy(password).into_owned();
-    let first = asked.clone();
-    // That takes milliseconds, in which others wait.
-    let keys = tokio::task::spawn_blocking(move || Keys::of_password(&password, &first)).await;
-    let Ok(Ok(keys)) = keys else { return Err(unknown()) };
-    prove(&mut server, guest, &keys, &asked).await?;
-    *proved = Some(Proved { keys: keys.clone(), last: Vec::new() });
-    let okay = let_in(&mut server).await?;
-    settle(server, start, okay, Some(keys)).await
-}
-
 /// Which way to log in a client has chosen, and its first message (PostgreSQL manual, section 55.7,
 /// SASLInitialResponse).
 fn chosen(answer: &[u8]) -> (String, String) {
@@ -280,22 +385,54 @@ fn chosen(answer: &[u8]) -> (String, String) {
 async fn answer(client: &mut Wire) -> Result<Vec<u8>, Failure> {
     let (tag, mut answer) = client.message().await.map_err(|_| Failure::Gone)?;
     match tag {
-        b'p' => Ok(answer.split_off(HEAD)),
+        frontend::PASSWORD => Ok(answer.split_off(HEAD)),
+        frontend::TERMINATE => Err(Failure::Gone),
         tag => {
-            let text = format!("expected SASL response, got message type {tag}");
+            let text = format!("expected password response, got message type {tag}");
             Err(Refusal::protocol(text).into())
         }
     }
 }
 
-/// Logs in for a client that was let in before, at another server, which has its first packet.
+/// Logs in again for an authenticated client, at a server that has its startup message. Uses the newest keys of the
+/// client's role, and refuses if the name now belongs to another role.
 pub(crate) async fn again(
     mut server: Wire,
     start: &Start,
     keys: &Keys,
 ) -> Result<Entered, Failure> {
     let okay = log_in(&mut server, &Secret::Keys(keys.clone())).await?;
-    settle(server, start, okay, Some(keys.clone())).await
+    let mut entered = settle(server, start, okay, Some(keys.clone())).await?;
+    // The keys alone do not show it: a new role may have the same verifier, or the server may trust the proxy.
+    if let Some(oid) = keys.role_oid().filter(|_| start.replication == Replication::No)
+        && role_oid(&mut entered.server).await? != oid
+    {
+        return Err(Failure::Refused(Refusal {
+            code: "28000",
+            message: format!("role \"{}\" was replaced by another role of that name", start.user),
+            hint: "Reconnect to log in as the new role.".to_owned(),
+        }));
+    }
+    Ok(entered)
+}
+
+/// The OID of the role that a new server connection is logged in as.
+async fn role_oid(server: &mut Wire) -> Result<u32, Failure> {
+    let ask = async {
+        let mut result = simple_query(server, ROLE_OID).await;
+        // The client's statement_timeout applies until the first statement has run.
+        for _ in 0..3 {
+            if matches!(result, Err(QueryError::Rejected(_))) {
+                result = simple_query(server, ROLE_OID).await;
+            }
+        }
+        result
+    };
+    let failed = |why: &str| Failure::Elsewhere(format!("the role's OID cannot be read: {why}"));
+    let rows = timeout(ROLE_OID_TIMEOUT, ask).await.map_err(|_| failed("timed out"))?;
+    let rows = rows.map_err(|error| failed(&error.to_string()))?;
+    let oid = rows.first().and_then(|row| std::str::from_utf8(row.first()?.as_deref()?).ok());
+    oid.and_then(|oid| oid.parse().ok()).ok_or_else(|| failed("the role was dropped"))
 }
 
 /// By what the proxy logs in.
@@ -328,14 +465,16 @@ where
 {
     let (guest, asked) = match hear(server).await? {
         // It trusts this user.
-        (0, okay) if server.stream.is_trusted() => return Ok(okay),
-        (0, _) => return Err(stranger()),
+        (OK, okay) if server.stream.is_trusted() => return Ok(okay),
+        (OK, _) => return Err(stranger()),
         (SASL, offered) if offers(&offered, scram::NAME) => shake(server, &offered).await?,
         _ => return Err(unknown()),
     };
     let keys = match secret {
-        Secret::Keys(keys) => keys.clone(),
-        Secret::Password(password) => Keys::of_password(password, &asked).map_err(|_| unknown())?,
+        Secret::Keys(keys) => keys.newest_for(&asked),
+        Secret::Password(password) => {
+            Keys::of_password(password.as_bytes(), &asked).map_err(|_| unknown())?
+        }
     };
     prove(server, guest, &keys, &asked).await?;
     let_in(server).await
@@ -369,7 +508,7 @@ where
     S: AsyncRead + AsyncWrite + Known + Unpin,
 {
     match hear(server).await? {
-        (0, okay) => Ok(okay),
+        (OK, okay) => Ok(okay),
         _ => Err(unknown()),
     }
 }

@@ -52,11 +52,12 @@ mod arrival;
 mod balancer;
 mod certificate;
 mod commit_guard;
+mod credentials;
 mod flow;
 mod frames;
+mod hba;
 mod lag;
 mod login;
-#[allow(dead_code)]
 mod login_log;
 mod moving;
 mod neighbours;

@@ -3,14 +3,19 @@
 //! It has no byte that says what it is: its length and a number come first. Whoever sends it is a
 //! stranger, so its length is bounded, as PostgreSQL does it.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
+use crate::hba::Admission;
 use crate::refusal::Refusal;
 
 /// Longest packet that is taken, in bytes (`MAX_STARTUP_PACKET_LENGTH` in PostgreSQL's `pqcomm.h`).
 pub(crate) const LENGTH_MAX: usize = 10_000;
 /// Length and number.
 pub(crate) const HEAD: usize = 8;
+
+/// PostgreSQL truncates the names of user and database to this length (`NAMEDATALEN - 1`).
+const NAME_BYTES_MAX: usize = 63;
 
 const CANCEL: u32 = (1234 << 16) | 5678;
 const TLS: u32 = (1234 << 16) | 5679;
@@ -65,10 +70,10 @@ impl Key {
     }
 }
 
-/// The packet that begins a session, as it was sent.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// The startup message.
+#[derive(Debug, Clone)]
 pub(crate) struct Start {
-    /// All of it, for the server.
+    /// The message for the server. No parameter occurs twice in it.
     pub(crate) raw: Vec<u8>,
     /// The user.
     pub(crate) user: String,
@@ -76,18 +81,43 @@ pub(crate) struct Start {
     pub(crate) replication: Replication,
     /// Whether the client says itself that it only reads by default.
     pub(crate) reads_only: bool,
+    /// What the client's rule in `pg_hba.conf` demands of its login.
+    pub(crate) admission: Admission,
 }
 
+/// Two startup messages are equal if a server cannot tell them apart.
+impl PartialEq for Start {
+    fn eq(&self, other: &Self) -> bool {
+        self.raw == other.raw
+    }
+}
+
+impl Eq for Start {}
+
 impl Start {
-    /// The value of one of its parameters; empty where it is not there.
-    pub(crate) fn parameter(&self, wanted: &str) -> String {
+    fn bytes_of(&self, wanted: &str) -> &[u8] {
         let mut texts = self.raw.get(HEAD..).unwrap_or_default().split(|b| *b == 0);
         while let (Some(name), Some(value)) = (texts.next(), texts.next()) {
             if name == wanted.as_bytes() {
-                return String::from_utf8_lossy(value).into_owned();
+                return value;
             }
         }
-        String::new()
+        &[]
+    }
+
+    /// The value of one of its parameters; empty where it is not there.
+    pub(crate) fn parameter(&self, wanted: &str) -> String {
+        String::from_utf8_lossy(self.bytes_of(wanted)).into_owned()
+    }
+
+    /// The user and the database, exactly as the server will look them up.
+    pub(crate) fn names(&self) -> (&[u8], &[u8]) {
+        let name = |parameter| {
+            let name = self.bytes_of(parameter);
+            &name[..name.len().min(NAME_BYTES_MAX)]
+        };
+        let (user, database) = (name("user"), name("database"));
+        (user, if database.is_empty() { user } else { database })
     }
 
     /// The database, which is called like the user unless it is named.
@@ -165,13 +195,21 @@ fn start(packet: &[u8], pairs: &[u8]) -> Result<Start, Refusal> {
     let broken = "invalid startup packet layout: expected terminator as last byte";
     let broken = || Refusal::protocol(broken);
     let (mut user, mut replication, mut reads_only) = (None, Replication::No, false);
-    let mut rest = pairs;
+    let (mut rest, mut parameters) = (pairs, Vec::new());
     loop {
         let name = text(&mut rest).ok_or_else(broken)?;
         if name.is_empty() {
             break;
         }
-        let value = text(&mut rest).ok_or_else(broken)?;
+        parameters.push((name, text(&mut rest).ok_or_else(broken)?));
+    }
+    // The last value of a parameter counts. Dropping the others ensures that the server opens what the proxy checked.
+    let mut seen = BTreeSet::new();
+    parameters.reverse();
+    parameters.retain(|(name, _)| seen.insert(*name));
+    let mut raw = packet[..HEAD].to_vec();
+    for (name, value) in parameters.into_iter().rev() {
+        raw.extend([name, b"\0", value, b"\0"].concat());
         match name {
             b"user" => user = Some(String::from_utf8_lossy(value).into_owned()),
             b"replication" => replication = replicates(value)?,
@@ -187,7 +225,10 @@ fn start(packet: &[u8], pairs: &[u8]) -> Result<Start, Refusal> {
         return Err(broken());
     }
     let user = user.filter(|user| !user.is_empty()).ok_or_else(Refusal::nameless)?;
-    Ok(Start { raw: packet.to_vec(), user, replication, reads_only })
+    raw.push(0);
+    let length = raw.len() as u32;
+    raw[..4].copy_from_slice(&length.to_be_bytes());
+    Ok(Start { raw, user, replication, reads_only, admission: Admission::default() })
 }
 
 fn text<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
@@ -246,6 +287,20 @@ mod tests {
     }
 
     #[test]
+    fn the_last_value_of_a_repeated_parameter_counts() {
+        let last = [("user", "b"), ("database", ""), ("replication", "true")];
+        let first = [("database", "x"), ("replication", "database"), ("user", "a")];
+        let Ok(Opening::Start(start)) = read(&super::packet(&[first, last].concat())) else {
+            panic!()
+        };
+        assert_eq!(start.raw, super::packet(&last));
+        assert_eq!(
+            (start.names(), start.replication),
+            ((&b"b"[..], &b"b"[..]), Replication::Physical)
+        );
+    }
+
+    #[test]
     fn a_packet_of_our_own_is_one() {
         let own = super::packet(&[("user", "app"), ("database", "d")]);
         assert!(matches!(read(&own), Ok(Opening::Start(s)) if s.user == "app" && s.raw == own));
@@ -270,7 +325,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig { cases: 500, failure_persistence: None, ..<_>::default() })]
 
-        /// Whatever a stranger sends, it is read or refused, and what is read is what was sent.
+        /// Whatever a stranger sends, it is refused, or passed on in a form that reads the same.
         #[test]
         fn any_packet_is_read_or_refused(
             code in prop_oneof![Just(V3), Just(CANCEL), Just(V3 | 2), any::<u32>()],
@@ -281,7 +336,7 @@ mod tests {
             match read(&whole) {
                 Ok(Opening::Start(start)) => {
                     prop_assert!(!start.user.is_empty() && whole.ends_with(&[0, 0]));
-                    prop_assert_eq!(start.raw, whole);
+                    prop_assert_eq!(read(&start.raw), Ok(Opening::Start(start)));
                 }
                 Ok(Opening::Cancel(key)) => prop_assert_eq!(key.request(), whole),
                 _ => {}

@@ -34,6 +34,7 @@ use crate::certificate::provider;
 use crate::frames::HEAD;
 use crate::login::{Failure, gone};
 use crate::opening::{self, Start};
+use crate::protocol::backend;
 use crate::refusal::field;
 use crate::settings::ServerEncryption;
 use crate::wire::Wire;
@@ -184,14 +185,19 @@ pub(crate) fn connector() -> Result<TlsConnector, rustls::Error> {
 async fn ask(mut server: Wire, start: &Start) -> Result<(Wire, bool), Failure> {
     let first = async {
         server.send(&start.raw).await?;
-        server.message().await
+        let mut negotiation = Vec::new();
+        let mut first = server.message().await?;
+        if first.0 == backend::NEGOTIATE_PROTOCOL_VERSION {
+            negotiation = std::mem::replace(&mut first, server.message().await?).1;
+        }
+        Ok((negotiation, first))
     };
-    let (tag, said) = match timeout(FIRST, first).await {
+    let (negotiation, (tag, said)) = match timeout(FIRST, first).await {
         Ok(first) => first.map_err(gone)?,
         Err(_) => return Err(Failure::Elsewhere("it does not answer".to_owned())),
     };
-    let is_barred = tag == b'E' && field(&said[HEAD..], b'C') == Some("28000");
-    server.rest.splice(..0, said);
+    let is_barred = tag == backend::ERROR_RESPONSE && field(&said[HEAD..], b'C') == Some("28000");
+    server.rest.splice(..0, [negotiation, said].concat());
     Ok((server, is_barred))
 }
 

@@ -4,11 +4,14 @@
 //! that is enough to log in for it, also at another server: all members have the same verifiers.
 
 use std::fmt;
+use std::sync::{Arc, LazyLock};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use sha2::{Digest as _, Sha256};
+
+use crate::credentials::{CredentialRegistry, RoleCredentials, RoleId};
 
 /// The name of the method, as PostgreSQL offers it.
 pub(crate) const NAME: &str = "SCRAM-SHA-256";
@@ -18,6 +21,10 @@ pub(crate) const BOUND_NAME: &str = "SCRAM-SHA-256-PLUS";
 const BOUND: &str = "p=tls-server-end-point";
 /// Most iterations that are computed for a password of our own: a server could ask for hours.
 const ITERATIONS_MAX: u32 = 1_000_000;
+
+/// PostgreSQL's defaults, which a mock exchange imitates.
+const DEFAULT_ITERATIONS: u32 = 4096;
+const SALT_BYTES: usize = 16;
 
 type Hash = [u8; 32];
 
@@ -58,13 +65,24 @@ fn header(bound: &str, end_point: Option<&[u8]>) -> String {
 }
 
 /// What PostgreSQL keeps of a password.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone)]
 pub(crate) struct Verifier {
     iterations: u32,
     salt: Vec<u8>,
     stored_key: Hash,
     server_key: Hash,
+    /// The role that it belongs to, and where keys that are proved against it are recorded.
+    pub(crate) role: Option<(RoleId, Arc<CredentialRegistry>)>,
 }
+
+impl PartialEq for Verifier {
+    fn eq(&self, other: &Self) -> bool {
+        (self.iterations, &self.salt, self.stored_key)
+            == (other.iterations, &other.salt, other.stored_key)
+    }
+}
+
+impl Eq for Verifier {}
 
 impl fmt::Debug for Verifier {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -83,7 +101,25 @@ impl Verifier {
             salt: BASE64.decode(salt).ok()?,
             stored_key: key(stored)?,
             server_key: key(server)?,
+            role: None,
         })
+    }
+
+    /// A verifier that accepts no password, so that a role without one fails like any other. It repeats the salt of a
+    /// server's mock exchange, or else has one that is stable for the user.
+    pub(crate) fn mock(user: &[u8], server: Option<&ServerFirst>) -> Self {
+        static SECRET: LazyLock<String> = LazyLock::new(|| nonce().unwrap_or_default());
+        let (iterations, salt) = match server {
+            Some(first) => (first.iterations, first.salt.clone()),
+            None => (DEFAULT_ITERATIONS, sign(SECRET.as_bytes(), &[user])[..SALT_BYTES].to_vec()),
+        };
+        // Nobody knows a preimage of this stored key.
+        Self { iterations, salt, stored_key: [0; 32], server_key: [0; 32], role: None }
+    }
+
+    /// Whether a login with these keys succeeds.
+    pub(crate) fn accepts(&self, keys: &Keys) -> bool {
+        same(&Sha256::digest(keys.client_key), &self.stored_key)
     }
 
     /// Whether a server that asks by `first` has the same one.
@@ -93,11 +129,23 @@ impl Verifier {
 }
 
 /// What is enough to log in.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone)]
 pub(crate) struct Keys {
     client_key: Hash,
     server_key: Hash,
+    iterations: u32,
+    salt: Arc<[u8]>,
+    /// What the sessions of the same role share; `None` until the role is identified.
+    pub(crate) role: Option<Arc<RoleCredentials>>,
 }
+
+impl PartialEq for Keys {
+    fn eq(&self, other: &Self) -> bool {
+        same(&self.client_key, &other.client_key)
+    }
+}
+
+impl Eq for Keys {}
 
 impl fmt::Debug for Keys {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -107,21 +155,34 @@ impl fmt::Debug for Keys {
 
 impl Keys {
     /// Those of a password, for a server that has asked by `first`.
-    pub(crate) fn of_password(password: &str, first: &ServerFirst) -> Result<Self, Wrong> {
-        // Letters that look the same count as the same. What is no text for that is taken as it is, as PostgreSQL does.
-        let prepared = stringprep::saslprep(password);
-        let password = prepared.as_deref().unwrap_or(password);
+    pub(crate) fn of_password(password: &[u8], first: &ServerFirst) -> Result<Self, Wrong> {
+        // As in PostgreSQL, a password that SASLprep cannot normalize is used as bytes.
+        let text = std::str::from_utf8(password).ok();
+        let prepared = text.and_then(|text| stringprep::saslprep(text).ok());
+        let password =
+            prepared.as_deref().filter(|p| !p.is_empty()).map_or(password, str::as_bytes);
         if !(1..=ITERATIONS_MAX).contains(&first.iterations) {
             return Err(Wrong);
         }
-        let mut last = sign(password.as_bytes(), &[&first.salt, &1u32.to_be_bytes()]);
+        let mut last = sign(password, &[&first.salt, &1u32.to_be_bytes()]);
         let mut salted = last;
         for _ in 1..first.iterations {
-            last = sign(password.as_bytes(), &[&last]);
+            last = sign(password, &[&last]);
             salted = xor(salted, &last);
         }
         let key = |name: &[u8]| sign(&salted, &[name]);
-        Ok(Self { client_key: key(b"Client Key"), server_key: key(b"Server Key") })
+        Ok(Self {
+            client_key: key(b"Client Key"),
+            server_key: key(b"Server Key"),
+            iterations: first.iterations,
+            salt: first.salt.as_slice().into(),
+            role: None,
+        })
+    }
+
+    /// Whether they were derived with the salt that a server has sent.
+    pub(crate) fn fit(&self, first: &ServerFirst) -> bool {
+        *self.salt == *first.salt && self.iterations == first.iterations
     }
 }
 
@@ -178,14 +239,18 @@ impl Door {
             return Err(Wrong);
         }
         let proof = BASE64.decode(proof).ok().filter(|p| p.len() == 32).ok_or(Wrong)?;
-        let Verifier { stored_key, server_key, .. } = self.verifier;
+        let Verifier { stored_key, server_key, iterations, salt, role } = self.verifier;
         let said = format!("{},{without}", self.said);
         let client_key = xor(sign(&stored_key, &[said.as_bytes()]), &proof);
         if !same(&Sha256::digest(client_key), &stored_key) {
             return Err(Wrong);
         }
         let answer = format!("v={}", BASE64.encode(sign(&server_key, &[said.as_bytes()])));
-        Ok((answer, Keys { client_key, server_key }))
+        let keys = Keys { client_key, server_key, iterations, salt: salt.into(), role: None };
+        Ok(match role {
+            Some((id, registry)) => (answer, registry.register(&id, keys)),
+            None => (answer, keys),
+        })
     }
 }
 
@@ -196,6 +261,18 @@ pub(crate) struct ServerFirst {
     nonce: String,
     salt: Vec<u8>,
     iterations: u32,
+}
+
+impl ServerFirst {
+    /// Whether the server only pretends that `user` has a password. PostgreSQL derives the salt of such an exchange
+    /// from the name and a nonce in `pg_control`, which all members share. Its offset varies by version.
+    pub(crate) fn is_mock(&self, user: &[u8], control_file: &[u8]) -> bool {
+        const NONCE_BYTES: usize = 32;
+        control_file.windows(NONCE_BYTES).any(|nonce| {
+            Sha256::new().chain_update(user).chain_update(nonce).finalize()[..SALT_BYTES]
+                == self.salt
+        })
+    }
 }
 
 /// The proxy as the one that wants to be let in.
@@ -267,10 +344,15 @@ mod tests {
             salt: salt.to_vec(),
             iterations,
         };
-        let keys = Keys::of_password(password, &first).unwrap();
+        let keys = Keys::of_password(password.as_bytes(), &first).unwrap();
         let stored_key = Sha256::digest(keys.client_key).into();
-        let verifier =
-            Verifier { iterations, salt: salt.to_vec(), stored_key, server_key: keys.server_key };
+        let verifier = Verifier {
+            iterations,
+            salt: salt.to_vec(),
+            stored_key,
+            server_key: keys.server_key,
+            role: None,
+        };
         (verifier, keys)
     }
 
@@ -281,7 +363,7 @@ mod tests {
         let (header, nonce) = ("biws".to_owned(), "rOprNGfwEbeRWgbNEkqO".to_owned());
         let guest = Guest { header, nonce };
         let first = guest.hear(server_first).unwrap();
-        let keys = Keys::of_password("pencil", &first).unwrap();
+        let keys = Keys::of_password(b"pencil", &first).unwrap();
         let without = format!("c=biws,r={}", first.nonce);
         let said = format!("n=user,r={},{server_first},{without}", guest.nonce);
         let stored_key: Hash = Sha256::digest(keys.client_key).into();

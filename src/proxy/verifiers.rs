@@ -3,18 +3,21 @@
 //! One task owns the connection and runs one query at a time. While the member cannot be asked, clients authenticate
 //! with their server directly, and their sessions cannot move.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixStream;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 use tracing::{debug, info, warn};
 
+use crate::credentials::{CredentialRegistry, RoleId};
 use crate::frames::{HEAD, message};
+use crate::hba::MemberRules;
 use crate::login::{Failure, Secret, columns, log_in};
 use crate::opening;
 use crate::protocol::{backend, frontend};
@@ -75,15 +78,45 @@ struct Request {
 #[derive(Debug, Clone)]
 pub(crate) struct Verifiers {
     requests: mpsc::Sender<Request>,
-    cache: Arc<Mutex<BTreeMap<String, Verifier>>>,
+    shared: Arc<Shared>,
 }
+
+#[derive(Debug, Default)]
+struct Shared {
+    cache: Mutex<BTreeMap<String, Password>>,
+    credentials: Arc<CredentialRegistry>,
+    hba: MemberRules,
+}
+
+/// A role's SCRAM password that has not expired.
+#[derive(Debug, Clone)]
+pub(crate) struct Password {
+    pub(crate) verifier: Verifier,
+    can_login: bool,
+}
+
+/// The local member cannot be asked.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Unavailable;
 
 impl Verifiers {
     /// Returns the handle and the task that owns the connection.
     pub(crate) fn new(source: Source) -> (Self, impl Future<Output = ()> + Send) {
         let (requests, queue) = mpsc::channel(QUEUED_MAX);
-        let connection = Connection { source, server: None, failed_at: None };
-        (Self { requests, cache: Arc::default() }, connection.run(queue))
+        let connection = Connection { source, server: None, failed_at: None, is_hung: false };
+        let handle = Self { requests, shared: Arc::default() };
+        let own = handle.clone();
+        (handle, async move {
+            tokio::join!(connection.run(queue), own.credentials().monitor(&own));
+        })
+    }
+
+    pub(crate) fn credentials(&self) -> &CredentialRegistry {
+        &self.shared.credentials
+    }
+
+    pub(crate) fn hba(&self) -> &MemberRules {
+        &self.shared.hba
     }
 
     /// Runs one simple query as the superuser, in database `postgres`, with `search_path = pg_catalog`. Returns
@@ -98,33 +131,97 @@ impl Verifiers {
     /// The SCRAM verifier of a role that may log in; `None` if it has none or the member is unreachable. `anew`
     /// bypasses the cache.
     pub(crate) async fn of(&self, user: &str, anew: bool) -> Option<Verifier> {
-        if !anew && let Some(cached) = lock(&self.cache).get(user) {
-            return Some(cached.clone());
+        let password = self.password(user, anew).await.ok()??;
+        password.can_login.then_some(password.verifier)
+    }
+
+    /// The password of a role, whether or not the role may log in. `anew` bypasses the cache.
+    pub(crate) async fn password(
+        &self,
+        user: &str,
+        anew: bool,
+    ) -> Result<Option<Password>, Unavailable> {
+        if !anew && let Some(cached) = lock(&self.shared.cache).get(user) {
+            return Ok(Some(cached.clone()));
         }
-        let sql = format!(
-            "SELECT rolpassword FROM pg_authid WHERE rolname = {} AND rolcanlogin \
-             AND (rolvaliduntil IS NULL OR rolvaliduntil > now())",
-            literal(user)
-        );
-        let rows = self.query(sql).await?;
-        let text = rows.first().and_then(|row| row.first()?.as_deref());
-        let found = text.and_then(|text| Verifier::read(std::str::from_utf8(text).ok()?));
-        let mut cache = lock(&self.cache);
+        let found = self.passwords(&format!("rolname = {}", literal(user))).await;
+        let found = found.map(|mut found| found.pop().map(|(_, password)| password));
+        let mut cache = lock(&self.shared.cache);
         match &found {
-            Some(verifier) => {
+            Some(Some(password)) => {
                 if cache.len() >= CACHED_MAX {
                     cache.clear();
                 }
-                cache.insert(user.to_owned(), verifier.clone());
+                cache.insert(user.to_owned(), password.clone());
             }
-            None => _ = cache.remove(user),
+            Some(None) => _ = cache.remove(user),
+            None => {}
         }
-        found
+        found.ok_or(Unavailable)
+    }
+
+    /// Discards a cached password that a server has contradicted.
+    pub(crate) fn forget(&self, user: &str) {
+        lock(&self.shared.cache).remove(user);
+    }
+
+    /// The verifiers of those of the roles that can log in with a password now.
+    pub(crate) async fn of_roles(&self, oids: &[u32]) -> Option<BTreeMap<RoleId, Verifier>> {
+        let oids: Vec<String> = oids.iter().map(u32::to_string).collect();
+        let condition = format!("rolcanlogin AND oid = ANY ('{{{}}}')", oids.join(","));
+        let found = self.passwords(&condition).await?.into_iter();
+        Some(found.map(|(id, password)| (id, password.verifier)).collect())
+    }
+
+    async fn passwords(&self, condition: &str) -> Option<Vec<(RoleId, Password)>> {
+        let sql = format!(
+            "SELECT oid, rolname, rolpassword, rolcanlogin FROM pg_authid \
+             WHERE {condition} AND (rolvaliduntil IS NULL OR rolvaliduntil > now())"
+        );
+        let read = |row: &Row| {
+            let text = |column: usize| std::str::from_utf8(row.get(column)?.as_deref()?).ok();
+            let (oid, name) = (text(0)?.parse().ok()?, text(1)?);
+            let verifier = self.for_role(Verifier::read(text(2)?)?, oid, name);
+            let password = Password { verifier, can_login: text(3)? == "t" };
+            Some((RoleId { oid, name: name.to_owned() }, password))
+        };
+        Some(self.query(sql).await?.iter().filter_map(read).collect())
+    }
+
+    /// Links a verifier to its role, so that keys proved against it are shared with the role's other sessions.
+    pub(crate) fn for_role(&self, mut verifier: Verifier, oid: u32, name: &str) -> Verifier {
+        let id = RoleId { oid, name: name.to_owned() };
+        verifier.role = Some((id, self.shared.credentials.clone()));
+        verifier
+    }
+
+    /// The role itself and all roles of which it is a member, directly or not. Being a superuser adds none.
+    pub(crate) async fn memberships(&self, user: &str) -> Option<BTreeSet<Vec<u8>>> {
+        let sql = format!(
+            "WITH RECURSIVE roles (oid) AS (SELECT oid FROM pg_authid WHERE rolname = {} \
+             UNION SELECT roleid FROM pg_auth_members JOIN roles ON member = roles.oid) \
+             SELECT rolname FROM pg_authid JOIN roles USING (oid)",
+            literal(user)
+        );
+        Some(self.query(sql).await?.into_iter().flatten().flatten().collect())
+    }
+
+    /// The used part of `pg_control`.
+    pub(crate) async fn control_file(&self) -> Option<Vec<u8>> {
+        let sql = "SELECT encode(pg_read_binary_file('global/pg_control', 0, 512), 'hex')";
+        unhex(&self.query(sql.to_owned()).await?.pop()?.pop()??)
     }
 }
 
+/// Decodes the result of `encode(..., 'hex')`.
+pub(crate) fn unhex(text: &[u8]) -> Option<Vec<u8>> {
+    text.chunks(2)
+        .map(|pair| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok())
+        .collect()
+}
+
 #[derive(Debug, thiserror::Error)]
-enum QueryError {
+pub(crate) enum QueryError {
     /// The server rejected the query. The connection is still usable.
     #[error("{0}")]
     Rejected(String),
@@ -141,12 +238,21 @@ struct Connection {
     server: Option<Wire<UnixStream>>,
     /// When the member was last unreachable; `None` once it has answered again.
     failed_at: Option<Instant>,
+    /// Whether the last attempt timed out.
+    is_hung: bool,
 }
 
 impl Connection {
     async fn run(mut self, mut queue: mpsc::Receiver<Request>) {
         while let Some(Request { sql, reply }) = queue.recv().await {
-            if !reply.is_closed() {
+            if self.is_hung {
+                // No login waits for a member that hangs. Dropping a request fails it.
+                drop(reply);
+                tokio::select! {
+                    _ = self.answer("") => {}
+                    () = async { while queue.recv().await.is_some() {} } => {}
+                }
+            } else if !reply.is_closed() {
                 let _ = reply.send(self.answer(&sql).await);
             }
         }
@@ -157,6 +263,7 @@ impl Connection {
             return None;
         }
         let result = timeout(QUERY_TIMEOUT, self.query(sql)).await;
+        self.is_hung = result.is_err();
         match result.unwrap_or(Err(QueryError::Timeout)) {
             Ok(rows) => {
                 if self.failed_at.take().is_some() {
@@ -201,7 +308,11 @@ impl Connection {
     }
 }
 
-async fn simple_query(server: &mut Wire<UnixStream>, sql: &str) -> Result<Vec<Row>, QueryError> {
+/// Runs a simple query on an idle connection. The caller sets the deadline.
+pub(crate) async fn simple_query<S>(server: &mut Wire<S>, sql: &str) -> Result<Vec<Row>, QueryError>
+where
+    S: AsyncRead + AsyncWrite + Unpin,
+{
     server.send(&message(frontend::QUERY, &[sql.as_bytes(), b"\0"].concat())).await?;
     let (mut rows, mut error) = (Vec::new(), None);
     loop {

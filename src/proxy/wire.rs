@@ -11,6 +11,7 @@ use tokio::time::timeout;
 use crate::certificate::Certificate;
 use crate::frames::{self, HEAD};
 use crate::opening::{self, Opening};
+use crate::protocol::frontend;
 use crate::refusal::Refusal;
 use crate::stream::Stream;
 
@@ -68,6 +69,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Wire<S> {
     /// The next packet of a client that has not begun yet.
     pub(crate) async fn opening(&mut self) -> io::Result<Result<Opening, Refusal>> {
         self.fill(4).await?;
+        // Some drivers send Terminate when they are closed before they have connected.
+        if self.rest.starts_with(&[frontend::TERMINATE, 0, 0, 0]) {
+            // Closing with unread data would reset the connection.
+            self.fill(HEAD).await?;
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
         let length = match self.rest.first_chunk().map(|head| opening::length(*head)) {
             Some(Ok(length)) => length,
             Some(Err(refusal)) => return Ok(Err(refusal)),

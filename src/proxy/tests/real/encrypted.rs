@@ -21,18 +21,18 @@ use crate::{
 };
 
 /// The packet that asks for TLS.
-const ASKS: &[u8] = b"\0\0\0\x08\x04\xd2\x16\x2f";
+pub const ASKS: &[u8] = b"\0\0\0\x08\x04\xd2\x16\x2f";
 
 /// A certificate that vouches for itself.
-struct Own {
-    pem: String,
-    key: String,
-    shown: Certificate,
+pub struct Own {
+    pub pem: String,
+    pub key: String,
+    pub shown: Certificate,
     roots: RootCertStore,
 }
 
 impl Own {
-    fn new() -> Own {
+    pub fn new() -> Own {
         let key = KeyPair::generate().expect("a key");
         let own = CertificateParams::new(["127.0.0.1".to_owned()]).expect("a name");
         let own = own.self_signed(&key).expect("a certificate");
@@ -43,7 +43,7 @@ impl Own {
     }
 
     /// Greets a port that has asked for it, or from the first byte on.
-    async fn greet(
+    pub async fn greet(
         &self,
         stream: TcpStream,
         speaks: &[&[u8]],
@@ -203,6 +203,13 @@ async fn the_way_to_servers_is_encrypted_where_they_can() {
     });
     let bound = "sslmode=require channel_binding=require";
     assert_eq!(psql(node.rw.port(), bound, SSL).as_deref(), Ok("true"));
+    // The client's own connection has to satisfy `hostssl`, unless the rules are not enforced.
+    assert_eq!(refused(node.rw, "app").await.0, "28000");
+    let node = way(&|settings| {
+        settings.server_encryption = ServerEncryption::Verify;
+        settings.clusters[0].verifiers = Some(a.source());
+        settings.clusters[0].enforce_hba = false;
+    });
     let client = enter(node.rw).await;
     cancel(node.rw, &client).await;
     node.drain(led_by(1, &a.server())).await;

@@ -6,6 +6,7 @@
 mod commits;
 mod drivers;
 mod encrypted;
+mod logins;
 mod pgbouncer;
 mod pool;
 mod reads;

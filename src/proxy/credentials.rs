@@ -1,0 +1,156 @@
+//! The SCRAM keys that clients have proved, shared between the sessions of each role.
+//!
+//! The proxy logs in again for a session when the primary changes or a pool needs a connection. After a password
+//! change the session's own keys no longer work, but those of any newer login of the same role do. Roles are
+//! identified by OID, so a new role of the same name shares nothing with the old one.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use crate::scram::{Keys, ServerFirst};
+use crate::sessions::{Control, lock};
+use crate::verifiers::Verifiers;
+
+/// How often the keys of established sessions are compared with `pg_authid`.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// Number of passwords kept per role. A lagging standby still asks for an older one.
+const PASSWORDS_MAX: usize = 4;
+
+/// A role. The name belongs to its identity because the proxy logs in by name.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct RoleId {
+    pub(crate) oid: u32,
+    pub(crate) name: String,
+}
+
+/// The credentials of all roles of one cluster. An entry lives as long as any [`Keys`] refer to it.
+#[derive(Debug, Default)]
+pub(crate) struct CredentialRegistry(Mutex<BTreeMap<RoleId, Weak<RoleCredentials>>>);
+
+/// What the sessions of one role share.
+#[derive(Debug)]
+pub(crate) struct RoleCredentials {
+    id: RoleId,
+    /// The newest last. They do not refer back to this value.
+    proved: Mutex<Vec<Keys>>,
+    is_outdated: AtomicBool,
+    sessions: Mutex<Vec<Weak<Control>>>,
+}
+
+impl CredentialRegistry {
+    /// Records keys that a client has proved for a role, and links them to that role's other keys.
+    pub(crate) fn register(&self, id: &RoleId, mut keys: Keys) -> Keys {
+        let role = self.entry(id);
+        keys.role = None;
+        let mut proved = lock(&role.proved);
+        let is_new = !proved.contains(&keys);
+        proved.retain(|known| *known != keys);
+        if proved.len() == PASSWORDS_MAX {
+            proved.remove(0);
+        }
+        proved.push(keys.clone());
+        drop(proved);
+        if is_new {
+            role.set_outdated(false);
+        }
+        keys.role = Some(role);
+        keys
+    }
+
+    fn entry(&self, id: &RoleId) -> Arc<RoleCredentials> {
+        let mut roles = lock(&self.0);
+        if let Some(role) = roles.get(id).and_then(Weak::upgrade) {
+            return role;
+        }
+        let role = Arc::new(RoleCredentials {
+            id: id.clone(),
+            proved: Mutex::default(),
+            is_outdated: AtomicBool::new(false),
+            sessions: Mutex::default(),
+        });
+        roles.insert(id.clone(), Arc::downgrade(&role));
+        role
+    }
+
+    /// The roles that have sessions. Forgets those that nothing refers to.
+    fn in_use(&self) -> Vec<Arc<RoleCredentials>> {
+        let mut roles = lock(&self.0);
+        roles.retain(|_, role| role.strong_count() > 0);
+        roles.values().filter_map(Weak::upgrade).filter(|role| role.has_sessions()).collect()
+    }
+
+    /// Keeps the outdated mark of every role with sessions current. While the member is unreachable the marks stay.
+    pub(crate) async fn monitor(&self, member: &Verifiers) {
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            let roles = self.in_use();
+            if roles.is_empty() {
+                continue;
+            }
+            let oids: Vec<u32> = roles.iter().map(|role| role.id.oid).collect();
+            let Some(stored) = member.of_roles(&oids).await else { continue };
+            for role in roles {
+                let verifier = stored.get(&role.id);
+                let fits = |keys: &Keys| verifier.is_some_and(|verifier| verifier.accepts(keys));
+                let is_current = lock(&role.proved).iter().any(fits);
+                role.set_outdated(!is_current);
+            }
+        }
+    }
+}
+
+impl RoleCredentials {
+    fn has_sessions(&self) -> bool {
+        let mut sessions = lock(&self.sessions);
+        sessions.retain(|session| session.strong_count() > 0);
+        !sessions.is_empty()
+    }
+
+    fn set_outdated(&self, is_outdated: bool) {
+        let sessions = lock(&self.sessions);
+        if self.is_outdated.swap(is_outdated, Ordering::Relaxed) != is_outdated {
+            for session in sessions.iter().filter_map(Weak::upgrade) {
+                session.note.credentials_outdated(is_outdated);
+            }
+        }
+    }
+}
+
+#[allow(dead_code)]
+impl Keys {
+    /// The OID of the role that the keys were proved for, if it is known.
+    pub(crate) fn role_oid(&self) -> Option<u32> {
+        self.role.as_ref().map(|role| role.id.oid)
+    }
+
+    /// Whether the proxy cannot log in as the role any more: its password has changed and no client has proved the
+    /// new one, or the role has expired, lost `LOGIN`, or was renamed or dropped.
+    pub(crate) fn are_outdated(&self) -> bool {
+        self.role.as_ref().is_some_and(|role| role.is_outdated.load(Ordering::Relaxed))
+    }
+
+    /// Keeps the session's note of outdated credentials current for as long as the session exists.
+    pub(crate) fn track(&self, session: &Arc<Control>) {
+        let Some(role) = &self.role else { return };
+        let mut sessions = lock(&role.sessions);
+        if sessions.len() == sessions.capacity() {
+            sessions.retain(|session| session.strong_count() > 0);
+        }
+        sessions.push(Arc::downgrade(session));
+        session.note.credentials_outdated(self.are_outdated());
+    }
+
+    /// The role's newest keys for the salt that a server has sent, or else these.
+    pub(crate) fn newest_for(&self, challenge: &ServerFirst) -> Self {
+        let Some(role) = &self.role else { return self.clone() };
+        let found = lock(&role.proved).iter().rev().find(|keys| keys.fit(challenge)).cloned();
+        if found.is_none() && !self.fit(challenge) {
+            role.set_outdated(true);
+        }
+        found.unwrap_or_else(|| self.clone())
+    }
+}

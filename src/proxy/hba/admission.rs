@@ -1,0 +1,206 @@
+//! How a client has to authenticate by its own rule.
+//!
+//! The server chooses a method by the proxy's address. That method is used only if it is at least as strict as the
+//! client's own.
+
+use std::sync::Arc;
+
+use super::matching::{Candidates, Login, Origin, ServerHost, Unknown};
+use super::rules::{Method, Rule, Rules};
+use crate::refusal::Refusal;
+use crate::wire::Wire;
+
+/// The first authentication request of a server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Challenge {
+    /// AuthenticationOk: it trusts the proxy.
+    None,
+    Cleartext,
+    Md5,
+    Scram,
+    /// GSSAPI, SSPI or OAuth.
+    Other,
+}
+
+/// Who authenticates the client.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Authenticator {
+    /// The server's challenge is strict enough.
+    Server,
+    /// The server asks for nothing, so the proxy has to verify the password.
+    Proxy,
+}
+
+/// The result of checking a client against `pg_hba.conf`. The default demands nothing.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Admission(Option<Arc<Verdict>>);
+
+#[derive(Debug)]
+struct Verdict {
+    /// The client's method, or the refusal that applies unless the server uses the client's rule for the proxy too.
+    method: Result<Method, Refusal>,
+    rules: Arc<Rules>,
+    candidates: Candidates,
+    login: Login,
+}
+
+impl Admission {
+    pub(super) async fn decide(
+        rules: Arc<Rules>,
+        origin: &Origin,
+        login: Login,
+    ) -> Result<Self, Refusal> {
+        let candidates = Candidates::find(&rules, origin, Some(&login)).await;
+        let possible: Vec<&Rule> = candidates.indexes().map(|index| &rules.rules[index]).collect();
+        if possible.iter().all(|rule| rule.method == Method::Reject) {
+            return Err(rejection(origin, Some(&login), candidates.certain.is_some()));
+        }
+        // If every candidate takes a password or less, the strictest of them is safe.
+        let strictness = |rule: &&Rule| {
+            let order = [Method::Trust, Method::Password, Method::Md5, Method::Scram];
+            let rank = order.iter().position(|method| *method == rule.method)?;
+            (!rule.requires_certificate()).then_some((rank, rule.method))
+        };
+        let ranked: Option<Vec<_>> = possible.iter().map(strictness).collect();
+        let strictest = ranked.and_then(|ranked| ranked.into_iter().max_by_key(|(rank, _)| *rank));
+        let method = match (strictest, candidates.certain, candidates.uncertain.first()) {
+            (Some((_, method)), Some(_), _) => Ok(method),
+            (_, _, Some((_, why))) => {
+                let doubt = candidates.address_doubt();
+                let refusal = undecided(origin, doubt.unwrap_or(*why));
+                if doubt.is_some() || possible.iter().any(|rule| rule.method == Method::Ident) {
+                    return Err(refusal);
+                }
+                Err(refusal)
+            }
+            _ if possible[0].requires_certificate() => {
+                return Err(refusal(
+                    "the client's pg_hba.conf rule requires a client certificate, which the proxy cannot check".into(),
+                    "Connect to the server directly, or set encryption = \"pass\" for the proxy.",
+                ));
+            }
+            // The server would ask the ident service of the proxy's host.
+            _ if possible[0].method == Method::Ident => return Err(unsupported(Method::Ident)),
+            _ => Err(unsupported(possible[0].method)),
+        };
+        Ok(Self(Some(Arc::new(Verdict { method, rules, candidates, login }))))
+    }
+
+    /// Whether a SCRAM exchange with the proxy satisfies the client's rule.
+    #[allow(dead_code)]
+    pub(crate) fn accepts_scram(&self) -> bool {
+        self.check_scram().is_ok()
+    }
+
+    /// The same, with the refusal if it does not.
+    pub(crate) fn check_scram(&self) -> Result<(), Refusal> {
+        self.0.as_ref().map_or(Ok(()), |verdict| verdict.method.clone().map(drop))
+    }
+
+    /// Compares what `server` asks of the proxy with what the client's rule demands.
+    pub(crate) async fn authenticator(
+        &self,
+        challenge: Challenge,
+        server: &Wire,
+    ) -> Result<Authenticator, Refusal> {
+        let Some(verdict) = &self.0 else { return Ok(Authenticator::Server) };
+        match (&verdict.method, challenge) {
+            (Ok(Method::Trust), _)
+            | (Ok(_), Challenge::Scram)
+            | (Ok(Method::Password | Method::Md5), Challenge::Md5) => Ok(Authenticator::Server),
+            _ if verdict.is_applied_by(server, challenge).await => Ok(Authenticator::Server),
+            (Ok(_), Challenge::None) => Ok(Authenticator::Proxy),
+            (Ok(method), _) => Err(unsupported(*method)),
+            (Err(refusal), _) => Err(refusal.clone()),
+        }
+    }
+
+    /// The refusal for [`Authenticator::Proxy`] if the proxy cannot read verifiers.
+    pub(crate) fn unverifiable() -> Refusal {
+        refusal(
+            "the client's pg_hba.conf rule requires a password, which the server does not ask of the proxy \
+             and the proxy cannot verify without a running member on its host"
+                .into(),
+            "Use scram-sha-256 instead of trust for the proxy's address.",
+        )
+    }
+}
+
+impl Verdict {
+    /// Whether the server's decision for the proxy's connection is the one that it would make for the client.
+    async fn is_applied_by(&self, server: &Wire, challenge: Challenge) -> bool {
+        let Ok((own, peer)) = server.stream.addresses() else { return false };
+        let host = ServerHost::Remote(vec![peer.to_string()]);
+        let origin = Origin::new(own.ip(), server.stream.is_encrypted(), host);
+        let proxy = Candidates::find(&self.rules, &origin, Some(&self.login)).await;
+        let rule = |index: usize| &self.rules.rules[index];
+        let is_same = match (self.candidates.certain, proxy.certain) {
+            (Some(a), Some(b)) if a != b => {
+                let (a, b) = (rule(a), rule(b));
+                let has_options = self.rules.has_options || a.method == Method::Password;
+                a.method == b.method && has_options && a.options == b.options
+            }
+            (a, b) => a == b,
+        };
+        // Address translation can make the server apply another rule than the one found here.
+        let explains = |index| issues(rule(index).method, challenge);
+        is_same
+            && proxy.uncertain == self.candidates.uncertain
+            && proxy.address_doubt().is_none()
+            && proxy.indexes().any(explains)
+    }
+}
+
+/// Whether a server that applies `method` can begin with `challenge`.
+fn issues(method: Method, challenge: Challenge) -> bool {
+    match method {
+        Method::Trust => challenge == Challenge::None,
+        Method::Md5 => matches!(challenge, Challenge::Md5 | Challenge::Scram),
+        Method::Scram => challenge == Challenge::Scram,
+        Method::External("gss" | "sspi" | "oauth") => challenge == Challenge::Other,
+        Method::Password | Method::External(_) => challenge == Challenge::Cleartext,
+        Method::Reject | Method::Cert | Method::Ident => false,
+    }
+}
+
+pub(super) fn refusal(message: String, hint: &str) -> Refusal {
+    Refusal { code: "28000", message, hint: hint.to_owned() }
+}
+
+/// PostgreSQL's own error for a `reject` rule (`is_explicit`), or for no matching rule.
+pub(super) fn rejection(origin: &Origin, login: Option<&Login>, is_explicit: bool) -> Refusal {
+    let lead = match (is_explicit, login.is_some_and(|login| login.is_replication)) {
+        (true, false) => "pg_hba.conf rejects connection for",
+        (true, true) => "pg_hba.conf rejects replication connection for",
+        (false, false) => "no pg_hba.conf entry for",
+        (false, true) => "no pg_hba.conf entry for replication connection from",
+    };
+    let mut message = format!("{lead} host \"{}\", ", origin.address);
+    if let Some(login) = login {
+        message += &format!("user \"{}\", ", String::from_utf8_lossy(&login.user));
+        if !login.is_replication {
+            message += &format!("database \"{}\", ", String::from_utf8_lossy(&login.database));
+        }
+    }
+    message += if origin.is_encrypted { "SSL encryption" } else { "no encryption" };
+    refusal(message, "The proxy applies the cluster's hba rules to the client's own address.")
+}
+
+pub(super) fn undecided(origin: &Origin, why: Unknown) -> Refusal {
+    refusal(
+        format!("the proxy cannot evaluate pg_hba.conf for host \"{}\": {why}", origin.address),
+        "Put a rule with plain names and an IP range for this client first.",
+    )
+}
+
+fn unsupported(method: Method) -> Refusal {
+    let message = format!(
+        "the client's pg_hba.conf rule requires \"{}\" authentication, which the proxy cannot apply",
+        method.name()
+    );
+    let hint = match method {
+        Method::Ident => "Connect to the server directly, or use scram-sha-256.",
+        _ => "Let the same rule cover the proxy's address, or connect to the server directly.",
+    };
+    refusal(message, hint)
+}

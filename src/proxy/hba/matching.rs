@@ -1,0 +1,239 @@
+//! Finds the rule that PostgreSQL would apply to a connection.
+//!
+//! Some facts may be unavailable, such as role membership while the local member is down. A rule that depends on
+//! one is neither applied nor skipped: it becomes a candidate, and the search continues.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use tokio::sync::OnceCell;
+
+use super::network;
+use super::rules::{Address, Name, Rule, Rules, Subnet, Transport};
+use crate::opening::{Replication, Start};
+use crate::verifiers::Verifiers;
+
+/// Why it is unknown whether a rule matches.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Unknown {
+    #[error("role membership is unknown without a running member on the proxy's host")]
+    Membership,
+    #[error("a regular expression uses syntax that the proxy does not support")]
+    Pattern,
+    #[error("user and database are encrypted")]
+    Login,
+    #[error("the lookup of a host name failed")]
+    HostName,
+    #[error("the networks of the server are unknown on the proxy's host")]
+    Networks,
+    #[error("a line cannot be parsed")]
+    Syntax,
+}
+
+impl Unknown {
+    /// Whether the answer can differ between the client's connection and the proxy's.
+    fn depends_on_address(self) -> bool {
+        matches!(self, Self::HostName | Self::Networks | Self::Syntax)
+    }
+}
+
+type Matches = Result<bool, Unknown>;
+
+/// Who logs in to what.
+#[derive(Debug)]
+pub(super) struct Login {
+    pub(super) user: Vec<u8>,
+    pub(super) database: Vec<u8>,
+    /// Physical replication. A connection for logical replication matches like an ordinary one.
+    pub(super) is_replication: bool,
+    verifiers: Option<Verifiers>,
+    /// The user and every role of which it is a member; `None` if unknown.
+    roles: OnceCell<Option<BTreeSet<Vec<u8>>>>,
+}
+
+impl Login {
+    pub(super) fn new(start: &Start, verifiers: Option<Verifiers>) -> Self {
+        let (user, database) = start.names();
+        Self {
+            user: user.to_vec(),
+            database: database.to_vec(),
+            is_replication: start.replication == Replication::Physical,
+            verifiers,
+            roles: OnceCell::new(),
+        }
+    }
+
+    async fn is_member_of(&self, role: &[u8]) -> Matches {
+        let fetch = || async {
+            self.verifiers.as_ref()?.memberships(std::str::from_utf8(&self.user).ok()?).await
+        };
+        let roles = self.roles.get_or_init(fetch).await.as_ref();
+        roles.map(|roles| roles.contains(role)).ok_or(Unknown::Membership)
+    }
+
+    /// Whether one entry of a list matches `own`, which is the user or the database.
+    async fn is_listed(&self, list: &[Name], own: &[u8]) -> Matches {
+        let mut found = Ok(false);
+        for name in list {
+            let matches = match name {
+                Name::All => Ok(true),
+                Name::Replication => Ok(false),
+                Name::SameUser => Ok(self.user == self.database),
+                Name::SameRole => self.is_member_of(&self.database).await,
+                Name::MemberOf(role) => self.is_member_of(role).await,
+                Name::Exact(name) => Ok(name == own),
+                Name::Pattern(pattern) => {
+                    pattern.as_ref().and_then(|p| p.matches(own)).ok_or(Unknown::Pattern)
+                }
+            };
+            match matches {
+                Ok(true) => return Ok(true),
+                Ok(false) => {}
+                unknown => found = unknown,
+            }
+        }
+        found
+    }
+
+    async fn matches(&self, rule: &Rule) -> Matches {
+        let database = match self.is_replication {
+            true => Ok(rule.databases.iter().any(|name| matches!(name, Name::Replication))),
+            false => self.is_listed(&rule.databases, &self.database).await,
+        };
+        if database == Ok(false) {
+            return database;
+        }
+        both(database, self.is_listed(&rule.users, &self.user).await)
+    }
+}
+
+/// If both are unknown, the second reason is kept.
+fn both(first: Matches, second: Matches) -> Matches {
+    match (first, second) {
+        (Ok(false), _) | (_, Ok(false)) => Ok(false),
+        (_, Err(unknown)) | (Err(unknown), _) => Err(unknown),
+        (Ok(true), Ok(true)) => Ok(true),
+    }
+}
+
+/// The host that `samehost` and `samenet` refer to.
+#[derive(Debug)]
+pub(super) enum ServerHost {
+    /// This host, which has a member.
+    Local,
+    /// The hosts of these servers, as `host:port`.
+    Remote(Vec<String>),
+}
+
+/// Where a connection comes from.
+#[derive(Debug)]
+pub(super) struct Origin {
+    pub(super) address: IpAddr,
+    pub(super) is_encrypted: bool,
+    server: ServerHost,
+    host_name: OnceCell<Option<Option<String>>>,
+}
+
+impl Origin {
+    pub(super) fn new(address: IpAddr, is_encrypted: bool, server: ServerHost) -> Self {
+        // PostgreSQL listens on each address family separately, so it never sees an IPv4-mapped address.
+        Self { address: address.to_canonical(), is_encrypted, server, host_name: OnceCell::new() }
+    }
+
+    async fn matches(&self, address: &Address) -> Matches {
+        match address {
+            Address::All => Ok(true),
+            Address::Subnet(subnet) => Ok(subnet.contains(self.address)),
+            Address::SameHost => self.is_near_server(false).await,
+            Address::SameNet => self.is_near_server(true).await,
+            Address::Host(name) => self.has_name(name).await,
+            Address::Unreadable => Err(Unknown::Syntax),
+        }
+    }
+
+    async fn is_near_server(&self, whole_subnet: bool) -> Matches {
+        let interfaces = network::interfaces().ok_or(Unknown::Networks)?;
+        let ServerHost::Remote(servers) = &self.server else {
+            let covers = |own: &Subnet| match whole_subnet {
+                true => own.contains(self.address),
+                false => own.address == self.address,
+            };
+            return Ok(interfaces.iter().any(covers));
+        };
+        // Of a remote server's subnets only those are known that this host is in too.
+        let mut found = if whole_subnet { Err(Unknown::Networks) } else { Ok(false) };
+        for server in servers {
+            let Some(addresses) = network::resolve(server).await else {
+                found = Err(Unknown::HostName);
+                continue;
+            };
+            for server in addresses.iter().map(|address| address.ip().to_canonical()) {
+                let shared = |own: &Subnet| own.contains(server) && own.contains(self.address);
+                if server == self.address || (whole_subnet && interfaces.iter().any(shared)) {
+                    return Ok(true);
+                }
+            }
+        }
+        found
+    }
+
+    /// A name counts only if it resolves back to the address: the owner of an address controls its reverse lookup.
+    async fn has_name(&self, wanted: &str) -> Matches {
+        let found = self.host_name.get_or_init(|| network::host_name(self.address)).await;
+        let Some(name) = found.as_ref().ok_or(Unknown::HostName)? else { return Ok(false) };
+        if !(name == wanted || (wanted.starts_with('.') && name.ends_with(wanted))) {
+            return Ok(false);
+        }
+        let addresses = network::resolve(&format!("{name}:0")).await.ok_or(Unknown::HostName)?;
+        Ok(addresses.iter().any(|address| address.ip().to_canonical() == self.address))
+    }
+}
+
+/// The rules that can be the first to match, by index.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Candidates {
+    /// Rules that may match.
+    pub(super) uncertain: Vec<(usize, Unknown)>,
+    /// The first rule after those that does match.
+    pub(super) certain: Option<usize>,
+}
+
+impl Candidates {
+    /// `login` is `None` if user and database are encrypted.
+    pub(super) async fn find(rules: &Rules, origin: &Origin, login: Option<&Login>) -> Self {
+        let excluded = if origin.is_encrypted { Transport::Plain } else { Transport::Tls };
+        let mut found = Self::default();
+        for (index, rule) in rules.rules.iter().enumerate() {
+            let is_elsewhere =
+                matches!(rule.address, Address::Subnet(s) if !s.contains(origin.address));
+            if rule.transport == excluded || is_elsewhere {
+                continue;
+            }
+            let is_for_all = |list: &[Name]| list.iter().any(|name| matches!(name, Name::All));
+            let names = match login {
+                Some(login) => login.matches(rule).await,
+                // `all` does not cover physical replication, which the server checks for the proxy's address.
+                None if is_for_all(&rule.databases) && is_for_all(&rule.users) => Ok(true),
+                None => Err(Unknown::Login),
+            };
+            if names == Ok(false) {
+                continue;
+            }
+            match both(names, origin.matches(&rule.address).await) {
+                Ok(true) => return Self { certain: Some(index), ..found },
+                Ok(false) => {}
+                Err(unknown) => found.uncertain.push((index, unknown)),
+            }
+        }
+        found
+    }
+
+    pub(super) fn indexes(&self) -> impl Iterator<Item = usize> {
+        self.uncertain.iter().map(|(index, _)| *index).chain(self.certain)
+    }
+
+    /// A reason for uncertainty that the server cannot settle, because it does not see the client's address.
+    pub(super) fn address_doubt(&self) -> Option<Unknown> {
+        self.uncertain.iter().map(|(_, why)| *why).find(|why| why.depends_on_address())
+    }
+}

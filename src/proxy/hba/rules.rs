@@ -1,0 +1,357 @@
+//! Parses `pg_hba.conf` (PostgreSQL manual, "The pg_hba.conf File").
+//!
+//! Names are bytes, because PostgreSQL compares them before it knows an encoding.
+
+use std::net::IpAddr;
+
+use super::pattern::Pattern;
+
+/// The rules for TCP connections, in order.
+#[derive(Debug)]
+pub(super) struct Rules {
+    pub(super) rules: Vec<Rule>,
+    /// Whether the rules have all options of their methods. The control plane omits those that may be secret.
+    pub(super) has_options: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct Rule {
+    pub(super) transport: Transport,
+    pub(super) databases: Vec<Name>,
+    pub(super) users: Vec<Name>,
+    pub(super) address: Address,
+    pub(super) method: Method,
+    pub(super) options: Vec<Vec<u8>>,
+}
+
+/// The connections that a rule's type admits. The proxy never uses GSSAPI encryption.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Transport {
+    Any,
+    Tls,
+    Plain,
+}
+
+/// One entry of a list of databases or users.
+#[derive(Debug)]
+pub(super) enum Name {
+    All,
+    SameUser,
+    SameRole,
+    Replication,
+    /// `+role`.
+    MemberOf(Vec<u8>),
+    Exact(Vec<u8>),
+    /// `/expression`; `None` if it uses syntax that the proxy does not implement.
+    Pattern(Option<Box<Pattern>>),
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Address {
+    All,
+    SameHost,
+    SameNet,
+    Subnet(Subnet),
+    /// A host name in lower case, or a suffix if it begins with a dot.
+    Host(String),
+    /// The line could not be parsed, so it may match any connection.
+    Unreadable,
+}
+
+/// An address and a mask, which need not be contiguous.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Subnet {
+    pub(super) address: IpAddr,
+    pub(super) mask: IpAddr,
+}
+
+impl Subnet {
+    pub(super) fn contains(&self, other: IpAddr) -> bool {
+        use IpAddr::{V4, V6};
+        match (self.address, self.mask, other) {
+            (V4(address), V4(mask), V4(other)) => address & mask == other & mask,
+            (V6(address), V6(mask), V6(other)) => address & mask == other & mask,
+            _ => false,
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Method {
+    Reject,
+    Trust,
+    Password,
+    Md5,
+    Scram,
+    Cert,
+    Ident,
+    /// A method that only the server can apply, by name.
+    External(&'static str),
+}
+
+impl Method {
+    const EXTERNAL: [&str; 7] = ["gss", "sspi", "ldap", "radius", "pam", "bsd", "oauth"];
+
+    fn parse(name: &[u8]) -> Option<Self> {
+        let own = [
+            Self::Reject,
+            Self::Trust,
+            Self::Password,
+            Self::Md5,
+            Self::Scram,
+            Self::Cert,
+            Self::Ident,
+        ];
+        let mut all = own.into_iter().chain(Self::EXTERNAL.map(Self::External));
+        all.find(|method| method.name().as_bytes() == name)
+    }
+
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Reject => "reject",
+            Self::Trust => "trust",
+            Self::Password => "password",
+            Self::Md5 => "md5",
+            Self::Scram => "scram-sha-256",
+            Self::Cert => "cert",
+            Self::Ident => "ident",
+            Self::External(name) => name,
+        }
+    }
+}
+
+impl Rule {
+    pub(super) fn requires_certificate(&self) -> bool {
+        // PostgreSQL 13 and older accept these two values for "not required".
+        let requires = |value: &[u8]| !matches!(value, b"0" | b"no-verify");
+        self.method == Method::Cert
+            || self.options.iter().any(|o| o.strip_prefix(b"clientcert=").is_some_and(requires))
+    }
+
+    fn unreadable() -> Self {
+        Self {
+            transport: Transport::Any,
+            databases: vec![Name::All, Name::Replication],
+            users: vec![Name::All],
+            address: Address::Unreadable,
+            method: Method::External("unknown"),
+            options: Vec::new(),
+        }
+    }
+}
+
+/// How a text is to be read.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Dialect {
+    /// Whether a name that begins with a slash is a regular expression, as from PostgreSQL 16 on.
+    pub(super) has_patterns: bool,
+    pub(super) has_options: bool,
+}
+
+impl Rules {
+    /// Parses a file. A line that cannot be parsed becomes a rule that may match anything, and is never skipped.
+    pub(super) fn parse(text: &[u8], dialect: Dialect) -> Self {
+        let (mut rules, mut line) = (Vec::new(), Vec::new());
+        for part in text.split(|b| *b == b'\n').chain([&b""[..]]) {
+            let part = part.strip_suffix(b"\r").unwrap_or(part);
+            if let Some(continued) = part.strip_suffix(b"\\") {
+                line.extend(continued);
+                continue;
+            }
+            line.extend(part);
+            let fields = fields(&std::mem::take(&mut line));
+            let Some([kind, ..]) = fields.first().map(Vec::as_slice) else { continue };
+            if !matches!(kind.text.as_slice(), b"local" | b"hostgssenc") {
+                rules.push(rule(&fields, dialect).unwrap_or_else(Rule::unreadable));
+            }
+        }
+        Self { rules, has_options: dialect.has_options }
+    }
+
+    pub(super) fn is_complete(&self) -> bool {
+        self.rules.iter().all(|rule| rule.address != Address::Unreadable)
+    }
+}
+
+#[derive(Debug, Default)]
+struct Token {
+    text: Vec<u8>,
+    /// A token that begins with a quote is never a keyword.
+    is_quoted: bool,
+}
+
+/// Splits a line into fields, each a list of tokens that commas join.
+fn fields(line: &[u8]) -> Vec<Vec<Token>> {
+    let (mut fields, mut field) = (Vec::new(), Vec::new());
+    let (mut token, mut in_quotes) = (None::<Token>, false);
+    let mut bytes = line.iter().copied().peekable();
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b'"' if in_quotes && bytes.next_if_eq(&b'"').is_some() => {
+                token.get_or_insert_default().text.push(b'"');
+            }
+            b'"' => {
+                let token = token.get_or_insert_default();
+                token.is_quoted |= token.text.is_empty();
+                in_quotes = !in_quotes;
+            }
+            b'#' if !in_quotes => break,
+            b',' if !in_quotes => field.extend(token.take()),
+            b' ' | b'\t' | b'\r' if !in_quotes => {
+                if let Some(token) = token.take() {
+                    field.push(token);
+                    fields.push(std::mem::take(&mut field));
+                }
+            }
+            byte => token.get_or_insert_default().text.push(byte),
+        }
+    }
+    field.extend(token);
+    if !field.is_empty() {
+        fields.push(field);
+    }
+    fields
+}
+
+fn rule(fields: &[Vec<Token>], dialect: Dialect) -> Option<Rule> {
+    let includes = |token: &Token| !token.is_quoted && matches!(token.text[..], [b'@', _, ..]);
+    if fields.iter().flatten().any(includes) {
+        return None;
+    }
+    let [kind, databases, users, rest @ ..] = fields else { return None };
+    let transport = match only(kind)?.text.as_slice() {
+        b"host" | b"hostnogssenc" => Transport::Any,
+        b"hostssl" => Transport::Tls,
+        b"hostnossl" => Transport::Plain,
+        _ => return None,
+    };
+    let mut rest = rest.iter();
+    let address = address(&mut rest.by_ref().map(|field| only(field)))?;
+    let method = Method::parse(&only(rest.next()?)?.text)?;
+    Some(Rule {
+        transport,
+        databases: databases.iter().map(|token| database(token, dialect)).collect(),
+        users: users.iter().map(|token| user(token, dialect)).collect(),
+        address,
+        method,
+        options: rest.flatten().map(|token| token.text.clone()).collect(),
+    })
+}
+
+fn only(field: &[Token]) -> Option<&Token> {
+    field.first().filter(|_| field.len() == 1)
+}
+
+fn database(token: &Token, dialect: Dialect) -> Name {
+    match (token.is_quoted, token.text.as_slice()) {
+        (false, b"sameuser") => Name::SameUser,
+        (false, b"samerole" | b"samegroup") => Name::SameRole,
+        (false, b"replication") => Name::Replication,
+        _ => name(token, dialect),
+    }
+}
+
+fn user(token: &Token, dialect: Dialect) -> Name {
+    match (token.is_quoted, token.text.as_slice()) {
+        (false, [b'+', role @ ..]) => Name::MemberOf(role.to_vec()),
+        _ => name(token, dialect),
+    }
+}
+
+fn name(token: &Token, dialect: Dialect) -> Name {
+    match token.text.as_slice() {
+        b"all" if !token.is_quoted => Name::All,
+        [b'/', pattern @ ..] if dialect.has_patterns => {
+            Name::Pattern(Pattern::compile(pattern).map(Box::new))
+        }
+        name => Name::Exact(name.to_vec()),
+    }
+}
+
+/// Takes the address, and its mask if that is a field of its own.
+fn address<'a>(fields: &mut impl Iterator<Item = Option<&'a Token>>) -> Option<Address> {
+    let token = fields.next()??;
+    let text = std::str::from_utf8(&token.text).ok()?;
+    match text {
+        "all" if !token.is_quoted => return Some(Address::All),
+        "samehost" if !token.is_quoted => return Some(Address::SameHost),
+        "samenet" if !token.is_quoted => return Some(Address::SameNet),
+        _ => {}
+    }
+    if let Some((address, bits)) = text.split_once('/') {
+        let (address, bits): (IpAddr, u32) = (address.parse().ok()?, bits.parse().ok()?);
+        let mask = match address {
+            IpAddr::V4(_) if bits <= 32 => (!u32::MAX.unbounded_shr(bits)).to_be_bytes().into(),
+            IpAddr::V6(_) if bits <= 128 => (!u128::MAX.unbounded_shr(bits)).to_be_bytes().into(),
+            _ => return None,
+        };
+        return Some(Address::Subnet(Subnet { address, mask }));
+    }
+    if let Ok(address) = text.parse::<IpAddr>() {
+        let mask: IpAddr = std::str::from_utf8(&fields.next()??.text).ok()?.parse().ok()?;
+        return Some(Address::Subnet(Subnet { address, mask }));
+    }
+    // An address in a notation that only libc knows is followed by its mask, which is then no method.
+    Some(Address::Host(text.to_ascii_lowercase()))
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn parse(text: &str) -> Rules {
+        Rules::parse(text.as_bytes(), Dialect { has_patterns: true, has_options: true })
+    }
+
+    #[test]
+    fn comments_continuations_and_other_transports_yield_no_rules() {
+        let text = "# host all all all trust\nlocal all all peer\nhostgssenc all all all gss\n\n\
+                    hostssl a, \\\r\n b all ::/0 ldap ldapport=1 \"ldapprefix=a #b\" # why\n";
+        let [rule] = &parse(text).rules[..] else { panic!("one rule") };
+        assert_eq!((rule.databases.len(), rule.method), (2, Method::External("ldap")));
+        assert_eq!(rule.options, [&b"ldapport=1"[..], b"ldapprefix=a #b"]);
+    }
+
+    #[test]
+    fn a_line_that_cannot_be_parsed_is_not_skipped() {
+        for line in [
+            "include other.conf",
+            "host all @names all reject",
+            "host all all 10.1/16 reject",
+            "host all all 10.1 255.255.0.0 reject",
+            "host all all 10.0.0.0/33 reject",
+            "host all all all",
+        ] {
+            assert!(!parse(line).is_complete(), "{line}");
+        }
+    }
+
+    #[test]
+    fn subnets_are_of_one_address_family() {
+        let contains = |subnet: &str, address: &str| match parse(&format!(
+            "host all all {subnet} trust"
+        ))
+        .rules[0]
+            .address
+        {
+            Address::Subnet(subnet) => subnet.contains(address.parse().unwrap()),
+            ref other => panic!("{other:?}"),
+        };
+        assert!(contains("0.0.0.0/0", "10.1.2.3") && !contains("0.0.0.0/0", "::1"));
+        assert!(contains("::/0", "fd00::1") && !contains("::/0", "10.1.2.3"));
+        assert!(contains("fd00::/9", "fd7f::1") && !contains("fd00::/9", "fd80::1"));
+        assert!(contains("::1/128", "::1") && !contains("::1/128", "::"));
+        assert!(contains("fd00::1 ffff::", "fd00::2") && !contains("10.0.0.1/32", "10.0.0.0"));
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { failure_persistence: None, ..<_>::default() })]
+
+        #[test]
+        fn a_line_is_one_rule_whatever_it_holds(rest in "[a-c0-9 ,\"#/+@.:(\\[*]{0,40}") {
+            prop_assert_eq!(parse(&format!("host {rest}")).rules.len(), 1);
+        }
+    }
+}

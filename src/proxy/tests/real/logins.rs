@@ -1,0 +1,621 @@
+//! Logins through the proxy, compared with direct logins to PostgreSQL.
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use postgres_protocol::authentication::md5_hash;
+use postgres_protocol::authentication::sasl::{ChannelBinding, ScramSha256};
+use quorate_proxy::{Cluster, Encryption, Network, Settings};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::net::{TcpSocket, TcpStream};
+use tokio_postgres::Client;
+
+use crate::encrypted::{ASKS, Own};
+use crate::server::{PASSWORD, Postgres, USER};
+use crate::{PORT, SOON, Way, ask, config, enter, free, led_by, raw, until};
+
+trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> Duplex for S {}
+
+/// The SQLSTATE and the primary message.
+type Error = (String, String);
+
+/// A login at the level of the protocol.
+#[derive(Clone)]
+struct Login<'a> {
+    /// The client connects from 127.0.0.x.
+    host: u8,
+    user: &'a str,
+    database: &'a str,
+    password: &'a [u8],
+    tls: Option<&'a Own>,
+    minor_version: u8,
+    parameters: &'a [(&'a str, &'a str)],
+    proxy_header: &'a str,
+}
+
+const LOGIN: Login<'static> = Login {
+    host: 1,
+    user: USER,
+    database: "postgres",
+    password: PASSWORD.as_bytes(),
+    tls: None,
+    minor_version: 0,
+    parameters: &[],
+    proxy_header: "",
+};
+
+/// What a client sees of its login.
+struct Seen {
+    stream: Box<dyn Duplex>,
+    /// The bodies of NegotiateProtocolVersion messages.
+    negotiations: Vec<Vec<u8>>,
+    /// The first authentication request.
+    request: Vec<u8>,
+    /// The salt and the iteration count of SCRAM.
+    salt: String,
+    cancel_key: Vec<u8>,
+    /// The field types of the ErrorResponse.
+    error_fields: Vec<u8>,
+    result: Result<(), Error>,
+}
+
+impl Seen {
+    async fn send(&mut self, tag: u8, body: &[u8]) {
+        let length = (body.len() as u32 + 4).to_be_bytes();
+        self.stream.write_all(&[&[tag], &length[..], body].concat()).await.expect("a write");
+        self.stream.flush().await.expect("a flush");
+    }
+
+    async fn receive(&mut self) -> (u8, Vec<u8>) {
+        let read = async {
+            let tag = self.stream.read_u8().await?;
+            let mut body = vec![0; self.stream.read_u32().await? as usize - 4];
+            self.stream.read_exact(&mut body).await.map(|_| (tag, body))
+        };
+        tokio::time::timeout(SOON, read).await.expect("a message in time").expect("a message")
+    }
+
+    fn was_asked_for_password(&self) -> bool {
+        self.request != [0; 4]
+    }
+}
+
+fn error(body: &[u8]) -> Error {
+    let field = |wanted: &[u8]| {
+        let found = body.split(|b| *b == 0).find_map(|field| field.strip_prefix(wanted));
+        String::from_utf8_lossy(found.unwrap_or_default()).into_owned()
+    };
+    (field(b"C"), field(b"M"))
+}
+
+async fn connect_from(host: u8, to: SocketAddr) -> TcpStream {
+    let socket = TcpSocket::new_v4().expect("a socket");
+    socket.bind((IpAddr::from([127, 0, 0, host]), 0).into()).expect("an address");
+    socket.connect(to).await.expect("a connection")
+}
+
+impl Login<'_> {
+    async fn at(&self, to: SocketAddr) -> Seen {
+        let mut tcp = connect_from(self.host, to).await;
+        tcp.write_all(self.proxy_header.as_bytes()).await.expect("a write");
+        let mut stream: Box<dyn Duplex> = match self.tls {
+            Some(certificate) => {
+                tcp.write_all(ASKS).await.expect("a write");
+                assert_eq!(tcp.read_u8().await.expect("an answer"), b'S');
+                Box::new(certificate.greet(tcp, &[]).await.expect("TLS"))
+            }
+            None => Box::new(tcp),
+        };
+        let pairs = [&[("user", self.user), ("database", self.database)], self.parameters].concat();
+        let pairs: String =
+            pairs.iter().map(|(name, value)| format!("{name}\0{value}\0")).collect();
+        let mut packet = crate::start(format!("{pairs}\0").as_bytes());
+        packet[7] = self.minor_version;
+        stream.write_all(&packet).await.expect("a write");
+        stream.flush().await.expect("a flush");
+        let mut seen = Seen {
+            stream,
+            negotiations: Vec::new(),
+            request: Vec::new(),
+            salt: String::new(),
+            cancel_key: Vec::new(),
+            error_fields: Vec::new(),
+            result: Ok(()),
+        };
+        let mut scram = ScramSha256::new(self.password, ChannelBinding::unsupported());
+        loop {
+            match seen.receive().await {
+                (b'v', body) => {
+                    assert!(seen.request.is_empty(), "the negotiation comes first");
+                    seen.negotiations.push(body);
+                }
+                (b'R', body) => self.answer(&mut seen, &mut scram, &body).await,
+                (b'K', body) => seen.cancel_key = body,
+                (b'E', body) => {
+                    let fields = body.split(|b| *b == 0);
+                    seen.error_fields = fields.filter_map(|field| field.first().copied()).collect();
+                    seen.result = Err(error(&body));
+                    return seen;
+                }
+                (b'Z', _) => return seen,
+                _ => {}
+            }
+        }
+    }
+
+    async fn answer(&self, seen: &mut Seen, scram: &mut ScramSha256, request: &[u8]) {
+        if seen.request.is_empty() {
+            seen.request = request.to_vec();
+        }
+        let data = &request[4..];
+        let answer = match request[3] {
+            0 => return,
+            3 => [self.password, b"\0"].concat(),
+            5 => {
+                let salt = data.try_into().expect("a salt");
+                (md5_hash(self.user.as_bytes(), self.password, salt) + "\0").into_bytes()
+            }
+            10 => {
+                let is_bound = String::from_utf8_lossy(data).contains("PLUS");
+                assert!(!is_bound || self.tls.is_some(), "channel binding offered without TLS");
+                let length = (scram.message().len() as u32).to_be_bytes();
+                [b"SCRAM-SHA-256\0", &length[..], scram.message()].concat()
+            }
+            11 => {
+                let text = String::from_utf8_lossy(data);
+                seen.salt = text.split_once(',').expect("a salt").1.to_owned();
+                scram.update(data).expect("a server-first-message");
+                scram.message().to_vec()
+            }
+            12 => return scram.finish(data).expect("the server's signature"),
+            other => panic!("authentication request {other}"),
+        };
+        seen.send(b'p', &answer).await;
+    }
+
+    async fn result(&self, to: SocketAddr) -> Result<(), Error> {
+        self.at(to).await.result
+    }
+
+    /// Asserts that the login is refused with 28000 and a message that contains `text`.
+    async fn is_refused(&self, to: SocketAddr, text: &str) {
+        let (code, message) = self.result(to).await.expect_err(text);
+        assert!(code == "28000" && message.contains(text), "{code} {message}");
+    }
+}
+
+/// A primary with TLS, and a superuser session that outlives changes of the rules.
+struct Fixture {
+    postgres: Postgres,
+    admin: Client,
+    certificate: Own,
+    direct: SocketAddr,
+}
+
+/// A proxy and all its ports.
+struct Ports {
+    way: Way,
+    all: [SocketAddr; 4],
+}
+
+impl Fixture {
+    async fn new(setup: &str) -> Self {
+        let (postgres, certificate) = (Postgres::primary(), Own::new());
+        postgres.encrypt(&certificate.pem, &certificate.key);
+        let admin = postgres.superuser().await;
+        for statement in setup.replace("$PW", &format!("PASSWORD '{PASSWORD}'")).split(';') {
+            admin.batch_execute(statement).await.expect(statement);
+        }
+        let direct = ([127, 0, 0, 1], postgres.port).into();
+        let fixture = Self { postgres, admin, certificate, direct };
+        fixture.set_rules("host all all all scram-sha-256").await;
+        fixture
+    }
+
+    async fn write_rules(&self, rules: &str) {
+        let file = ask(&self.admin, "SHOW hba_file").await;
+        std::fs::write(file, format!("local all all trust\n{rules}\n")).expect("pg_hba.conf");
+    }
+
+    async fn set_rules(&self, rules: &str) {
+        const LOADED: &str = "SELECT pg_conf_load_time()::text";
+        self.write_rules(rules).await;
+        let before = ask(&self.admin, LOADED).await;
+        self.admin.batch_execute("SELECT pg_reload_conf()").await.expect("a reload");
+        until("the reload", async || ask(&self.admin, LOADED).await != before).await;
+        // The postmaster accepts a connection only after it has signaled every backend.
+        let mut probe = connect_from(1, self.direct).await;
+        probe.write_all(ASKS).await.expect("a write");
+        probe.read_u8().await.expect("an answer");
+    }
+
+    /// A proxy on the host of the member.
+    fn node(&self, change: impl FnOnce(&mut Settings)) -> Ports {
+        self.proxy(None, |settings| {
+            settings.clusters[0].verifiers = Some(self.postgres.source());
+            change(settings);
+        })
+    }
+
+    /// A proxy that gets `rules` from the control plane.
+    fn proxy(&self, rules: Option<&str>, change: impl FnOnce(&mut Settings)) -> Ports {
+        let (pool, auto) = (free(), free());
+        let way = Way::with(|settings| {
+            (settings.clusters[0].pool, settings.clusters[0].auto) = (Some(pool), Some(auto));
+            change(settings);
+        });
+        way.certificate.send_replace(Some(self.certificate.shown.clone()));
+        way.tell(self.cluster(rules));
+        Ports { all: [way.rw, way.ro, pool, auto], way }
+    }
+
+    fn cluster(&self, rules: Option<&str>) -> Cluster {
+        let hba = rules.map(|rules| rules.lines().map(str::to_owned).collect());
+        Cluster { hba, ..led_by(1, &self.postgres.server()) }
+    }
+}
+
+fn behind_balancer(settings: &mut Settings) {
+    settings.balancers = vec![Network { address: [127, 0, 0, 99].into(), bits: 32 }];
+}
+
+fn balanced(proxy_header: &str) -> Login<'_> {
+    Login { host: 99, proxy_header, ..LOGIN }
+}
+
+const REMOTE: &str = "PROXY TCP4 10.1.2.3 10.0.0.1 40000 6432\r\n";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rules_match_as_in_postgresql() {
+    let long = "l".repeat(63);
+    let fixture = Fixture::new(&format!(
+        "CREATE ROLE staff; CREATE ROLE team NOINHERIT IN ROLE staff; \
+         CREATE ROLE anna LOGIN REPLICATION IN ROLE team $PW; CREATE ROLE \"all\" LOGIN $PW; \
+         CREATE ROLE boss LOGIN SUPERUSER $PW; CREATE ROLE \"a, \"\"b\" LOGIN $PW; \
+         CREATE ROLE {long} LOGIN $PW; CREATE DATABASE anna; CREATE DATABASE staff"
+    ))
+    .await;
+    fixture
+        .set_rules(&format!(
+            "host all,replication all 127.0.0.1/32 scram-sha-256\n\
+             hostssl all anna 127.0.0.2/32 scram-sha-256 # a comment\n\
+             hostnossl all anna, boss 127.0.0.3/32 md5\n\
+             hostgssenc all all 127.0.0.0/8 reject\n\
+             hostnogssenc sameuser all 127.0.0.4 255.255.255.255 scram-sha-256\n\
+             host samerole all 127.0.0.5/32 scram-sha-256\n\
+             host all +staff 127.0.0.6/31 scram-sha-256\n\
+             host all \"all\",\"+staff\",\"a, \"\"b\" 127.0.0.8/32 scram-sha-256\n\
+             host replication all 127.0.0.9/32 scram-sha-256\n\
+             host \"replication\",\"sameuser\" all 127.0.0.10/32 scram-sha-256\n\
+             host all /^a.*a$ 127.0.0.10/32 scram-sha-256\n\
+             host all all ::ffff:127.0.0.11/128 scram-sha-256\n\
+             host all all samehost scram-sha-256\n\
+             host staff,replication all 127.0.0.12/32 reject\n\
+             host all {long} 127.0.0.12/32 reject\n\
+             host all all 127.9.9.12 255.0.0.255 scram-sha-256\n\
+             host anna boss samenet scram-sha-256"
+        ))
+        .await;
+    let node = fixture.node(|_| {});
+    let too_long = format!("{long}x");
+    let mut logins = Vec::new();
+    for (user, database) in [
+        ("anna", "anna"),
+        ("anna", "staff"),
+        ("boss", "staff"),
+        ("boss", "anna"),
+        ("all", "postgres"),
+        ("a, \"b", "postgres"),
+        (&too_long, "postgres"),
+    ] {
+        logins.push(Login { user, database, ..LOGIN });
+    }
+    let anna = Login { user: "anna", ..LOGIN };
+    logins.push(Login { tls: Some(&fixture.certificate), ..anna });
+    logins.push(Login { parameters: &[("database", "staff")], ..anna });
+    logins.push(Login { parameters: &[("replication", "true")], ..anna });
+    logins.push(Login { parameters: &[("replication", "database")], ..anna });
+    let (mut admitted, mut refused) = (0, 0);
+    for host in 2..=12 {
+        for (number, login) in logins.iter().enumerate() {
+            let login = Login { host, ..*login };
+            let expected = login.result(fixture.direct).await;
+            // Refusals are cheap. Successful logins take turns, and only rw_port serves replication.
+            let replicates = login.parameters.iter().any(|(name, _)| *name == "replication");
+            let ports = match expected {
+                _ if replicates => &node.all[..1],
+                Ok(()) => std::slice::from_ref(&node.all[admitted % 4]),
+                Err(_) => &node.all[..],
+            };
+            for port in ports {
+                assert_eq!(login.result(*port).await, expected, "login {number} from .{host}");
+            }
+            *(if expected.is_ok() { &mut admitted } else { &mut refused }) += 1;
+        }
+    }
+    assert!(admitted > 20 && refused > 20, "{admitted} admitted, {refused} refused");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rules_change_when_postgresql_reloads_them() {
+    const PROXY: &str = "host all all 127.0.0.1/32 scram-sha-256";
+    let fixture = Fixture::new("").await;
+    let (node, lax) = (fixture.node(|_| {}), fixture.node(|s| s.clusters[0].enforce_hba = false));
+    let other = Login { host: 2, ..LOGIN };
+    let agree = async |login: &Login<'_>, is_admitted: bool| {
+        let expected = login.result(fixture.direct).await;
+        assert_eq!(expected.is_ok(), is_admitted, "{expected:?}");
+        assert_eq!(login.result(node.way.rw).await, expected);
+    };
+    agree(&other, true).await;
+    fixture.write_rules(PROXY).await;
+    agree(&other, true).await;
+    fixture.set_rules(PROXY).await;
+    agree(&other, false).await;
+    assert_eq!(other.result(lax.way.rw).await, Ok(()));
+    // PostgreSQL keeps its rules if the new file has an error.
+    fixture.set_rules("host all all all scram-sha-256\nhost all all all nonsense").await;
+    agree(&other, false).await;
+
+    let names = std::path::PathBuf::from(ask(&fixture.admin, "SHOW data_directory").await);
+    std::fs::write(names.join("names"), "app\n").expect("a file");
+    fixture.set_rules(&format!("{PROXY}\nhost all @names 127.0.0.2/32 scram-sha-256")).await;
+    agree(&other, true).await;
+    agree(&Login { user: "postgres", ..other }, false).await;
+
+    // Only 127.0.0.1 has a name without DNS.
+    let named = "host all app LocalHost reject\nhost all all all scram-sha-256";
+    fixture.set_rules(named).await;
+    let hosts = std::fs::read_to_string("/etc/hosts").expect("/etc/hosts");
+    let name =
+        hosts.lines().find_map(|line| line.strip_prefix("127.0.0.1")?.split_whitespace().next());
+    let named = named.replace("LocalHost", &name.expect("a name").to_uppercase());
+    fixture.set_rules(&named).await;
+    let sqlstate = |result: Result<(), Error>| result.expect_err("a refusal").0;
+    assert_eq!(sqlstate(LOGIN.result(fixture.direct).await), "28000");
+    // The server admits the proxy, so the refusal is the proxy's own.
+    fixture.set_rules(&format!("hostssl all all all scram-sha-256\n{named}")).await;
+    LOGIN.is_refused(node.way.rw, "pg_hba.conf rejects connection").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_client_authenticates_more_weakly_than_its_rule_demands() {
+    let fixture = Fixture::new(
+        "SET password_encryption = md5; CREATE ROLE old LOGIN $PW; CREATE ROLE plain LOGIN $PW",
+    )
+    .await;
+    let rules = "host all old 127.0.0.1/32 md5\n\
+                 host all plain 127.0.0.0/30 password\n\
+                 host all all 127.0.0.1/32 trust\n\
+                 host all old 127.0.0.3/32 md5\n\
+                 host all all 127.0.0.3/32 trust\n\
+                 hostssl all all 127.0.0.4/32 scram-sha-256 clientcert=verify-full\n\
+                 host all all 127.0.0.5/32 pam\n\
+                 host all all 127.0.0.6/32 ident\n\
+                 host all all all scram-sha-256";
+    fixture.set_rules(rules).await;
+    let node = fixture.node(|_| {});
+    for port in node.all {
+        for user in [USER, "postgres", "nobody"] {
+            let intruder = Login { host: 2, user, password: b"wrong", ..LOGIN };
+            assert_eq!(intruder.result(port).await, intruder.result(fixture.direct).await);
+        }
+        let seen = Login { host: 2, ..LOGIN }.at(port).await;
+        assert!(seen.result.is_ok() && seen.was_asked_for_password());
+        let tls = Some(&fixture.certificate);
+        Login { host: 4, tls, ..LOGIN }.is_refused(port, "client certificate").await;
+        Login { host: 5, ..LOGIN }.is_refused(port, "\"pam\"").await;
+        Login { host: 6, ..LOGIN }.is_refused(port, "\"ident\"").await;
+        Login { host: 2, user: "old", ..LOGIN }.is_refused(port, "\"scram-sha-256\"").await;
+        assert_eq!(Login { host: 3, user: "old", ..LOGIN }.result(port).await, Ok(()));
+        assert_eq!(Login { host: 2, user: "plain", ..LOGIN }.result(port).await, Ok(()));
+    }
+    let trusted = Login { host: 3, ..LOGIN }.at(node.way.rw).await;
+    assert!(trusted.result.is_ok() && !trusted.was_asked_for_password());
+
+    // Without a member the proxy has no verifiers.
+    let host = fixture.proxy(Some(rules), behind_balancer);
+    for port in host.all {
+        balanced(REMOTE).is_refused(port, "cannot verify").await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn without_a_member_the_rules_of_the_control_plane_apply() {
+    let fixture = Fixture::new("CREATE ROLE staff ROLE app").await;
+    let rules = "host all app 10.1.0.0/16 scram-sha-256\nhost all +staff 10.2.0.0/16 scram-sha-256";
+    let host = fixture.proxy(Some(rules), behind_balancer);
+    let down = fixture.proxy(Some(rules), |settings| {
+        let mut source = fixture.postgres.source();
+        source.socket.set_file_name("no-socket");
+        settings.clusters[0].verifiers = Some(source);
+        behind_balancer(settings);
+    });
+    let mapped = "PROXY TCP6 ::ffff:10.1.2.3 ::1 40000 6432\r\n";
+    let (staff, stranger) = (REMOTE.replace("10.1.", "10.2."), REMOTE.replace("10.1.", "10.3."));
+    for port in host.all.into_iter().chain(down.all) {
+        assert_eq!(balanced(REMOTE).result(port).await, Ok(()));
+        assert_eq!(balanced(mapped).result(port).await, Ok(()));
+        balanced(&stranger).is_refused(port, "no pg_hba.conf entry for host \"10.3.2.3\"").await;
+        balanced(&staff).is_refused(port, "role membership").await;
+    }
+    // Loopback clients of an application host count as that host. Those of a node do not.
+    assert_eq!(LOGIN.result(host.way.rw).await, Ok(()));
+    LOGIN.is_refused(down.way.rw, "no pg_hba.conf entry for host \"127.0.0.1\"").await;
+
+    // The server decides a rule that the proxy cannot, if it matches the proxy's connection too.
+    let shared = "host all +staff all scram-sha-256";
+    fixture.set_rules(shared).await;
+    let host = fixture.proxy(Some(shared), behind_balancer);
+    assert_eq!(balanced(REMOTE).result(host.way.rw).await, Ok(()));
+    let outsider = Login { user: "postgres", ..balanced(REMOTE) };
+    outsider.is_refused(host.way.rw, "no pg_hba.conf entry").await;
+
+    // An older control plane sends no rules.
+    let older = fixture.proxy(None, behind_balancer);
+    assert_eq!(balanced(&stranger).result(older.way.rw).await, Ok(()));
+
+    // A client that arrives before the rules does not escape them.
+    let starting = Way::with(behind_balancer);
+    let early = balanced(&stranger);
+    tokio::join!(early.is_refused(starting.rw, "no pg_hba.conf entry"), async {
+        until("the client waits", async || starting.proxy.ledger().accounts()[0].waiting == 1)
+            .await;
+        starting.tell(fixture.cluster(Some(rules)));
+    });
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn passed_through_tls_is_checked_by_address() {
+    let fixture = Fixture::new("").await;
+    let rules = "host all all 127.0.0.1/32 scram-sha-256\nhostssl all app 127.0.0.2/32 scram-sha-256\n\
+                 hostnossl all app 127.0.0.3/32 scram-sha-256";
+    fixture.set_rules(rules).await;
+    let node = fixture.node(|settings| settings.clusters[0].encryption = Encryption::Pass);
+    let answer = async |host| {
+        let mut stream = connect_from(host, node.way.rw).await;
+        stream.write_all(ASKS).await.expect("a write");
+        stream.read_u8().await.expect("an answer")
+    };
+    assert_eq!([answer(2).await, answer(3).await, answer(4).await], *b"SNE");
+    let encrypted = Login { host: 2, tls: Some(&fixture.certificate), ..LOGIN };
+    assert_eq!(encrypted.result(node.way.rw).await, Ok(()));
+    assert_eq!(Login { host: 3, ..LOGIN }.result(node.way.rw).await, Ok(()));
+    // Inside the tunnel the client could name the role that the server trusts the proxy for.
+    fixture.set_rules(&format!("host all postgres 127.0.0.1/32 trust\n{rules}")).await;
+    assert_eq!([answer(1).await, answer(2).await], *b"SE");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn protocol_negotiation_and_cancel_keys_are_those_of_postgresql() {
+    let fixture = Fixture::new("").await;
+    let (node, host) = (fixture.node(|_| {}), fixture.proxy(None, |_| {}));
+    let option = [("_pq_.unknown", "on")];
+    // With the second rule the proxy has to reconnect without TLS.
+    for (kind, tls) in [("host", None), ("host", Some(&fixture.certificate)), ("hostnossl", None)] {
+        fixture.set_rules(&format!("{kind} all all all scram-sha-256")).await;
+        for (minor_version, parameters) in [(2, &[][..]), (0, &option), (9, &option)] {
+            let login = Login { minor_version, parameters, tls, ..LOGIN };
+            let expected = login.at(fixture.direct).await;
+            for port in [node.way.rw, node.way.ro, host.way.rw] {
+                let mut seen = login.at(port).await;
+                assert_eq!(seen.result, Ok(()));
+                assert_eq!(seen.negotiations, expected.negotiations);
+                assert_eq!(seen.cancel_key.len(), expected.cancel_key.len());
+                if minor_version == 2 {
+                    cancel_sleep(&fixture.admin, port, &mut seen).await;
+                }
+            }
+        }
+    }
+}
+
+async fn cancel_sleep(admin: &Client, port: SocketAddr, seen: &mut Seen) {
+    const SLEEPING: &str =
+        "SELECT count(*)::text FROM pg_stat_activity WHERE wait_event = 'PgSleep'";
+    seen.send(b'Q', b"SELECT pg_sleep(60)\0").await;
+    until("the query runs", async || ask(admin, SLEEPING).await == "1").await;
+    let length = (8 + seen.cancel_key.len() as u32).to_be_bytes();
+    raw(port, &[&length[..], b"\x04\xd2\x16\x2e", &seen.cancel_key].concat()).await;
+    loop {
+        if let (b'E', body) = seen.receive().await {
+            return assert_eq!(error(&body).0, "57014");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_failed_login_does_not_reveal_whether_the_role_exists() {
+    let fixture = Fixture::new(
+        "CREATE ROLE expired LOGIN $PW VALID UNTIL '2001-01-01'; CREATE ROLE locked $PW; \
+         CREATE ROLE passwordless LOGIN",
+    )
+    .await;
+    let node = fixture.node(|_| {});
+    for tls in [None, Some(&fixture.certificate)] {
+        let wrong = Login { password: b"wrong", tls, ..LOGIN };
+        for port in [node.way.rw, node.all[2]] {
+            let existing = wrong.at(port).await;
+            for user in ["nobody", "expired", "locked", "passwordless"] {
+                let login = Login { user, ..wrong };
+                let (seen, direct) = (login.at(port).await, login.at(fixture.direct).await);
+                assert_eq!(seen.request, existing.request, "{user}");
+                assert_eq!(seen.error_fields, existing.error_fields, "{user}");
+                assert_eq!((seen.salt, seen.result), (direct.salt, direct.result), "{user}");
+            }
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_role_that_the_local_standby_has_not_replayed_can_log_in() {
+    let fixture = Fixture::new("").await;
+    fixture
+        .set_rules("host all,replication postgres all trust\nhost all all all scram-sha-256")
+        .await;
+    let standby = fixture.postgres.standby();
+    let paused = standby.superuser().await;
+    paused.batch_execute("SELECT pg_wal_replay_pause()").await.expect("a pause");
+    let create = format!("CREATE ROLE late LOGIN PASSWORD '{PASSWORD}'");
+    fixture.admin.batch_execute(&create).await.expect("a role");
+    let node = fixture.proxy(None, |s| s.clusters[0].verifiers = Some(standby.source()));
+    for tls in [None, Some(&fixture.certificate)] {
+        assert_eq!(Login { user: "late", tls, ..LOGIN }.result(node.way.rw).await, Ok(()));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_password_need_not_be_utf8() {
+    let password = b"gr\xfc\xdfe";
+    let verifier = postgres_protocol::password::scram_sha_256(password);
+    let fixture = Fixture::new(&format!("ALTER ROLE app PASSWORD '{verifier}'")).await;
+    let login = Login { password, tls: Some(&fixture.certificate), ..LOGIN };
+    assert_eq!(login.result(fixture.proxy(None, |_| {}).way.rw).await, Ok(()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn terminate_instead_of_a_startup_message_closes_silently() {
+    assert_eq!(raw(Way::with(|_| {}).rw, b"X\0\0\0\x04").await, b"");
+}
+
+async fn enter_with(port: SocketAddr, user: &str, password: &str) -> Client {
+    let connected = config(port, user).password(password).connect(tokio_postgres::NoTls).await;
+    let (client, connection) = connected.expect("a session");
+    tokio::spawn(connection);
+    client
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sessions_move_with_the_newest_keys_of_their_own_role() {
+    let fixture = Fixture::new("CREATE ROLE anna LOGIN $PW; CREATE ROLE bert LOGIN $PW").await;
+    fixture
+        .set_rules("host all,replication postgres all trust\nhost all all all scram-sha-256")
+        .await;
+    let (a, b) = (&fixture.postgres, fixture.postgres.standby());
+    let way = Way::with(|settings| {
+        settings.clusters[0].verifiers = Some(a.source());
+        settings.wait = Duration::from_secs(10);
+    });
+    way.tell(led_by(1, &a.server()));
+    let same = enter(way.rw).await;
+    let anna = enter_with(way.rw, "anna", PASSWORD).await;
+    let bert = enter_with(way.rw, "bert", PASSWORD).await;
+    let hash =
+        ask(&fixture.admin, "SELECT rolpassword FROM pg_authid WHERE rolname = 'bert'").await;
+    let changes = format!(
+        "ALTER ROLE app PASSWORD 'new'; \
+         ALTER ROLE anna RENAME TO anna_old; CREATE ROLE anna LOGIN PASSWORD 'other'; \
+         ALTER ROLE bert RENAME TO bert_old; CREATE ROLE bert LOGIN PASSWORD '{hash}'"
+    );
+    fixture.admin.batch_execute(&changes).await.expect("the changes");
+    let _newer = (enter_with(way.rw, USER, "new").await, enter_with(way.rw, "anna", "other").await);
+    way.drain(led_by(1, &a.server())).await;
+    a.stop();
+    b.promote();
+    way.tell(led_by(2, &b.server()));
+    assert_eq!(ask(&same, PORT).await, b.port.to_string());
+    for replaced in [anna, bert] {
+        assert!(replaced.simple_query("SELECT 1").await.is_err());
+    }
+}
