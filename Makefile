@@ -123,7 +123,7 @@ chaos: setup native ## a cluster under faults of all kinds, drawn from SEED, for
 
 differential: setup native ## compare the proxy's ports with PostgreSQL: SEEDS=300 programs from FROM=1 on, or one SEED=n; PORT=pool
 	QUORATE_DIFFERENTIAL_SEEDS=$(or $(SEEDS),300) QUORATE_DIFFERENTIAL_FROM=$(FROM) QUORATE_DIFFERENTIAL_SEED=$(SEED) \
-		cargo test --locked $(OTHERS) --test differential -- --nocapture $(PORT)
+		QUORATE_DIFFERENTIAL_FEATURES=$(FEATURES) cargo test --locked $(OTHERS) --test differential -- --nocapture $(PORT)
 
 marathon: setup native ## SWITCHOVERS=500 in a row under load: says what grows with them
 	QUORATE_SWITCHOVERS=$(or $(SWITCHOVERS),500) cargo test --locked $(OTHERS) --test it -- \

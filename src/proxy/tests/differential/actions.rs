@@ -73,18 +73,23 @@ impl Chooser<'_> {
         if !transaction_failed && let Some(action) = self.special() {
             return action;
         }
+        if self.uses(Feature::TrailingFlush, 10) {
+            return Action::Exchange(vec![Request::Flush], Wait::Ready(0));
+        }
         if self.uses(Feature::Copy, 15) {
             return self.start_copy();
         }
         if self.uses(Feature::Pipelines, 30) {
             return self.pipeline();
         }
-        if self.uses(Feature::Extended, 60) {
-            let mut requests = self.extended();
-            requests.push(Request::Sync);
-            return Action::Exchange(requests, Wait::Ready(1));
+        let mut requests = match self.uses(Feature::Extended, 60) {
+            true => [self.extended(), vec![Request::Sync]].concat(),
+            false => vec![self.simple()],
+        };
+        if self.uses(Feature::TrailingFlush, 30) {
+            requests.push(Request::Flush);
         }
-        Action::Exchange(vec![self.simple()], Wait::Ready(1))
+        Action::Exchange(requests, Wait::Ready(1))
     }
 
     /// Actions that depend on the session's history or need their own comparison.
@@ -201,10 +206,8 @@ impl Chooser<'_> {
     }
 
     fn pipeline(&mut self) -> Action {
-        match self.random.below(10) {
-            0..3 => return self.flushed_batch(),
-            3 => return Action::Exchange(vec![Request::Flush], Wait::Ready(0)),
-            _ => {}
+        if self.random.percent(30) {
+            return self.flushed_batch();
         }
         let (mut requests, count) = (Vec::new(), 1 + self.random.below(3));
         for _ in 0..count {
@@ -214,7 +217,7 @@ impl Chooser<'_> {
                 _ => requests.extend(self.batch().into_iter().chain([Request::Sync])),
             }
         }
-        if self.random.percent(30) {
+        if self.uses(Feature::TrailingFlush, 50) {
             requests.push(Request::Flush);
         }
         Action::Exchange(requests, Wait::Ready(count))
@@ -269,6 +272,10 @@ impl Chooser<'_> {
             return Action::Exchange(requests, Wait::ReadyOrCopyIn(1));
         }
         // The data follows without waiting for CopyInResponse.
+        if rejected {
+            // The server takes a while to discard these, which separates the replies to the two Syncs.
+            requests.push(Request::CopyRows(20_000));
+        }
         requests.extend(self.end_copy());
         let wait = match (extended, rejected) {
             (true, true) => Wait::Ready(2),

@@ -30,6 +30,18 @@ pub struct Generator {
     epilogue: VecDeque<Step>,
 }
 
+/// The features that the environment chooses instead of a random subset.
+fn chosen_features() -> Option<Vec<Feature>> {
+    let names = std::env::var("QUORATE_DIFFERENTIAL_FEATURES").ok().filter(|n| !n.is_empty())?;
+    let features = names.split(',').map(|name| {
+        let known = OPTIONAL_FEATURES.into_iter().find(|feature| format!("{feature:?}") == name);
+        known.unwrap_or_else(|| {
+            panic!("QUORATE_DIFFERENTIAL_FEATURES has {name:?}; choose from {OPTIONAL_FEATURES:?}")
+        })
+    });
+    Some(features.collect())
+}
+
 impl Generator {
     pub fn new(seed: u64) -> Generator {
         let mut random = Random(seed);
@@ -38,6 +50,10 @@ impl Generator {
         features.extend(OPTIONAL_FEATURES.into_iter().filter(|feature| {
             random.percent(if *feature == Feature::Extended { 70 } else { share })
         }));
+        if let Some(chosen) = chosen_features() {
+            features.truncate(1);
+            features.extend(chosen);
+        }
         let (sessions, epilogue) = Default::default();
         Generator { random, features, sessions, steps: 0, epilogue }
     }

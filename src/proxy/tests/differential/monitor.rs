@@ -61,7 +61,7 @@ impl Monitor {
     /// Checks that every backend waits for its client or sleeps, and that at most `busy` are not idle.
     pub fn check_transactions(&mut self, busy: usize) -> Result<(), String> {
         let working =
-            self.queries_where("coalesce(wait_event, '') NOT IN ('ClientRead', 'PgSleep')");
+            self.queries_where("(wait_event = 'ClientRead' OR wait_event = 'PgSleep' AND query ~ 'client') IS NOT TRUE");
         if !working.is_empty() {
             return Err(format!("backends are still working: {working:?}"));
         }

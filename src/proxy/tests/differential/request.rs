@@ -11,13 +11,29 @@ pub enum Object {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Request {
     Query(String),
-    Parse { name: &'static str, sql: String },
-    Bind { portal: &'static str, statement: &'static str, argument: Option<String>, binary: bool },
+    Parse {
+        name: &'static str,
+        sql: String,
+    },
+    Bind {
+        portal: &'static str,
+        statement: &'static str,
+        argument: Option<String>,
+        binary: bool,
+    },
     Describe(Object),
-    Execute { portal: &'static str, rows: u32 },
+    Execute {
+        portal: &'static str,
+        rows: u32,
+    },
     Close(Object),
-    FunctionCall { oid: u32, argument: String },
+    FunctionCall {
+        oid: u32,
+        argument: String,
+    },
     CopyData(String),
+    /// This many CopyData messages of one row each.
+    CopyRows(usize),
     CopyDone,
     CopyFail,
     Flush,
@@ -81,6 +97,7 @@ impl Request {
                 (frontend::FUNCTION_CALL, body)
             }
             Request::CopyData(data) => (frontend::COPY_DATA, data.clone().into_bytes()),
+            Request::CopyRows(count) => return frame(frontend::COPY_DATA, b"1\n").repeat(*count),
             Request::CopyDone => (frontend::COPY_DONE, Vec::new()),
             Request::CopyFail => (frontend::COPY_FAIL, c_string("the client aborted")),
             Request::Flush => (frontend::FLUSH, Vec::new()),

@@ -51,7 +51,9 @@ CREATE POLICY own ON documents USING (tenant = current_setting('app.tenant', tru
 
 CREATE TABLE copied (n int);
 CREATE TABLE rejecting (n int);
-CREATE FUNCTION reject() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE 'rejected'; END $$;
+-- The delay lets the client's data and its second Sync pass the proxy before the error does.
+CREATE FUNCTION reject() RETURNS trigger LANGUAGE plpgsql
+    AS $$ BEGIN PERFORM pg_sleep(0.01); RAISE 'rejected'; END $$;
 CREATE TRIGGER reject BEFORE INSERT ON rejecting EXECUTE FUNCTION reject();
 
 -- Side effects that the text of a statement does not show.

@@ -28,6 +28,7 @@ pub enum Feature {
     Literals,
     Extended,
     Pipelines,
+    TrailingFlush,
     Copy,
     Cancel,
     Disconnects,
@@ -37,7 +38,7 @@ pub enum Feature {
 
 use Feature::*;
 
-pub const OPTIONAL_FEATURES: [Feature; 23] = [
+pub const OPTIONAL_FEATURES: [Feature; 24] = [
     Settings,
     CustomSettings,
     HiddenSettings,
@@ -56,6 +57,7 @@ pub const OPTIONAL_FEATURES: [Feature; 23] = [
     Literals,
     Extended,
     Pipelines,
+    TrailingFlush,
     Copy,
     Cancel,
     Disconnects,
@@ -262,7 +264,7 @@ const STARTUP_OPTIONS: &[Template] =
 
 fn templates(feature: Feature) -> &'static [Template] {
     match feature {
-        Basic | Extended | Pipelines | Cancel | Disconnects => BASIC,
+        Basic | Extended | Pipelines | TrailingFlush | Cancel | Disconnects => BASIC,
         Settings => SETTINGS,
         CustomSettings => CUSTOM_SETTINGS,
         HiddenSettings => HIDDEN_SETTINGS,
