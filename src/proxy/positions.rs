@@ -10,6 +10,7 @@
 //! ```
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -49,7 +50,7 @@ const FLUSHED: Duration = Duration::from_millis(600);
 const QUESTION: &str = "SELECT CASE WHEN pg_catalog.pg_is_in_recovery() \
                         THEN pg_catalog.pg_last_wal_replay_lsn() \
                         ELSE pg_catalog.pg_current_wal_insert_lsn() END, \
-                        CASE WHEN NOT pg_catalog.pg_is_in_recovery() THEN pg_catalog.pg_current_wal_flush_lsn() END\0";
+                        CASE WHEN NOT pg_catalog.pg_is_in_recovery() THEN pg_catalog.pg_current_wal_flush_lsn() END";
 
 /// Where a server was.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,7 +77,21 @@ struct Wanted {
     /// Until when somebody needs them.
     until: Instant,
     /// As whom servers are asked.
-    user: Option<(Arc<Start>, Keys)>,
+    user: Option<Arc<User>>,
+}
+
+/// A client whose login is used for asking the servers.
+struct User {
+    start: Arc<Start>,
+    keys: Keys,
+    /// Whether a connection to its database is still welcome.
+    may_connect: Box<dyn Fn() -> bool + Send + Sync>,
+}
+
+impl fmt::Debug for User {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("User").field(&self.start.user).finish()
+    }
 }
 
 impl Default for Positions {
@@ -93,12 +108,18 @@ impl Default for Positions {
 
 impl Positions {
     /// Somebody needs them, and servers can be asked as this user.
-    pub(crate) fn want(&self, start: &Arc<Start>, keys: &Keys) {
+    pub(crate) fn want(
+        &self,
+        start: &Arc<Start>,
+        keys: &Keys,
+        may_connect: impl Fn() -> bool + Send + Sync + 'static,
+    ) {
         let mut wanted = lock(&self.wanted);
         let slept = wanted.until < Instant::now();
         wanted.until = Instant::now() + WANTED;
-        if wanted.user.is_none() {
-            wanted.user = Some((start.clone(), keys.clone()));
+        if wanted.user.as_ref().is_none_or(|user| !(user.may_connect)()) {
+            let (start, keys, may_connect) = (start.clone(), keys.clone(), Box::new(may_connect));
+            wanted.user = Some(Arc::new(User { start, keys, may_connect }));
         }
         if slept {
             self.wake.notify_one();
@@ -141,10 +162,12 @@ pub(crate) async fn follow(place: Arc<Place>, reach: Arc<Reach>) {
 /// Asks one server, until nobody needs it or it does not answer.
 async fn ask(place: Arc<Place>, reach: Arc<Reach>, address: String) {
     let positions = &place.positions;
-    let Some((start, keys)) = lock(&positions.wanted).user.clone() else { return };
+    let user = lock(&positions.wanted).user.clone();
+    let Some(user) = user.filter(|user| (user.may_connect)()) else { return };
+    let User { start, keys, may_connect } = &*user;
     let enter = async {
-        let server = reach.begin(&address, &start).await?;
-        login::again(server, &start, &keys).await
+        let server = reach.begin(&address, start).await?;
+        login::again(server, start, keys).await
     };
     let mut server = match timeout(ANSWER, enter).await {
         Ok(Ok(entered)) => entered.server,
@@ -160,7 +183,7 @@ async fn ask(place: Arc<Place>, reach: Arc<Reach>, address: String) {
         }
     };
     let mut hurry = positions.hurry.subscribe();
-    while lock(&positions.wanted).until >= Instant::now() {
+    while lock(&positions.wanted).until >= Instant::now() && may_connect() {
         let asked = Instant::now();
         let Ok(Some((position, flushed))) = timeout(ANSWER, position(&mut server)).await else {
             break;
@@ -176,7 +199,9 @@ async fn ask(place: Arc<Place>, reach: Arc<Reach>, address: String) {
 }
 
 async fn position(server: &mut Wire) -> Option<(u64, Option<u64>)> {
-    let question = message(b'Q', QUESTION.as_bytes());
+    // A standby refuses every query at the user's default level, if that is SERIALIZABLE.
+    let sql = format!("BEGIN ISOLATION LEVEL READ COMMITTED; {QUESTION}; COMMIT\0");
+    let question = message(b'Q', sql.as_bytes());
     let rows = relay::ask(server, &question, 1, &mut Vec::new()).await.ok()??;
     let column = |at: usize| lsn(std::str::from_utf8(rows.first()?.get(at)?.as_deref()?).ok()?);
     Some((column(0)?, column(1)))

@@ -104,7 +104,7 @@ impl Proxy {
         });
         let reach = Reach::new(settings.server_encryption, trust.authority);
         let reach = Arc::new(reach.map_err(StartError::Encryption)?);
-        let pools = Arc::new(Pools::new(settings.pool_size));
+        let pools = Arc::new(Pools::new(settings));
         let (mut places, mut ports) = (Vec::new(), Vec::new());
         let mut keepers: Vec<Pin<Box<dyn Future<Output = ()> + Send>>> =
             vec![Box::pin(pools.clone().keep())];

@@ -1,46 +1,111 @@
-//! Which statements a standby can carry out.
+//! Decides from its text whether a statement could run on a standby.
 //!
-//! What is not known to only read goes to the primary: to take a harmless one for another costs nothing but its
-//! place. Statements that ask a server what it is go there as well, so that no client takes the port for a standby.
+//! This is the first of two checks. The second looks up the names in the statement in the catalogs.
 
-use crate::touch::{Word, touches, words};
+use std::borrow::Cow;
 
-/// Where a statement may go.
+use crate::sql::{Kind, Token, valid_readings};
+use crate::touch::touches;
+
+/// Where a statement may run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Reads {
-    /// It may write: to the primary.
+    /// Only on the primary.
     No,
-    /// It only reads, and stands alone.
-    Once,
-    /// It begins a transaction that only reads.
-    Transaction,
+    /// A query that may run on a standby.
+    Query,
+    /// A query that uses the start time of its transaction. It may run on a standby only as a transaction of its own,
+    /// because a longer transaction may still move to the primary.
+    Timed,
+    /// A query that asks which server it is on. It may run on a standby only inside a read-only transaction, so that
+    /// a driver that checks its connection does not take the port for a standby.
+    Introspection,
+    /// `BEGIN READ ONLY`. Only at `READ COMMITTED` can a transaction move to the primary between two statements.
+    Begin {
+        /// The statement names that level. Otherwise the session's default applies.
+        read_committed: bool,
+    },
+    /// `COMMIT` or `ROLLBACK`.
+    End,
 }
 
-/// Words that make a statement write, lock, or ask for what only the primary knows.
-const WRITES: &[&str] = &["delete", "for", "insert", "into", "merge", "notify", "update"];
+/// Keywords that make a query write or lock rows.
+const WRITES: &[&str] = &["delete", "for", "insert", "into", "merge", "update"];
+const INTROSPECTION: &[&str] =
+    &["current_setting", "inet_server_addr", "inet_server_port", "pg_is_in_recovery", "pg_sleep"];
+const CLOCK: &[&str] = &[
+    "age",
+    "current_date",
+    "current_time",
+    "current_timestamp",
+    "localtime",
+    "localtimestamp",
+    "now",
+];
 
-/// Whether a standby can carry out a text.
+/// Classifies a query string.
+#[cfg(any(test, feature = "trial"))]
 pub(crate) fn of(text: &[u8]) -> Reads {
-    let mut all = words(text);
-    let Some(first) = all.next() else { return Reads::No };
-    let second = all.next();
-    let rest = || words(text).skip(1);
-    if rest().any(|word| word.is_first) {
+    classify(text, &mut Vec::new())
+}
+
+/// Classifies a query string, and appends its identifiers to `names`.
+pub(crate) fn classify<'a>(text: &'a [u8], names: &mut Vec<Cow<'a, [u8]>>) -> Reads {
+    let mut readings = valid_readings(text);
+    let Some(tokens) = readings.next() else { return Reads::No };
+    if readings.any(|other| other != tokens) {
         return Reads::No;
     }
-    if first.is("begin") || (first.is("start") && second.is_some_and(|w| w.is("transaction"))) {
-        let says =
-            |a: &str, b: &str| words(text).zip(rest()).any(|(one, two)| one.is(a) && two.is(b));
-        let only_reads = says("read", "only") && !words(text).any(|w| w.is("serializable"));
-        return if only_reads { Reads::Transaction } else { Reads::No };
-    }
-    let begins = ["select", "values", "table", "with"].iter().any(|word| first.is(word));
-    let asks = |word: &Word<'_>| {
-        let word = word.unqualified();
-        word.begins("pg_") || word.is("current_setting")
+    let mut statements = tokens.split(|token| token.is(";")).filter(|tokens| !tokens.is_empty());
+    let (Some(statement @ [first, rest @ ..]), None) = (statements.next(), statements.next())
+    else {
+        return Reads::No;
     };
-    match begins && !touches(text) && !words(text).any(|w| w.among(WRITES) || asks(&w)) {
-        true => Reads::Once,
+    if first.is_any(&["begin", "start"]) {
+        return begin(rest);
+    }
+    if first.is_any(&["commit", "end", "rollback", "abort"]) {
+        let is_plain = rest.iter().all(|token| token.is_any(&["work", "transaction"]));
+        return if is_plain { Reads::End } else { Reads::No };
+    }
+    if !first.is_any(&["select", "values", "table", "with"]) || touches(text) {
+        return Reads::No;
+    }
+    let (mut is_timed, mut introspects) = (false, false);
+    for (i, token) in statement.iter().enumerate() {
+        let Some(name) = token.name() else { continue };
+        let is_among = |words: &[&str]| words.iter().any(|word| word.as_bytes() == &*name);
+        // A name with Unicode escapes could be any name.
+        let is_escaped = token.kind == Kind::QuotedName && statement[i - 1].is("&");
+        if is_among(INTROSPECTION) {
+            introspects = true;
+        } else if token.is_any(WRITES)
+            || is_escaped
+            || (name.starts_with(b"pg_") && *name != *b"pg_catalog")
+            || *name == *b"information_schema"
+        {
+            return Reads::No;
+        }
+        is_timed |= is_among(CLOCK);
+        names.push(name);
+    }
+    match (is_timed, introspects) {
+        (false, false) => Reads::Query,
+        (true, false) => Reads::Timed,
+        (false, true) => Reads::Introspection,
+        (true, true) => Reads::No,
+    }
+}
+
+fn begin(modes: &[Token<'_>]) -> Reads {
+    let has = |a: &str, b: &str| modes.windows(2).any(|pair| pair[0].is(a) && pair[1].is(b));
+    let is_stricter = modes.iter().any(|token| token.is_any(&["serializable", "repeatable"]));
+    match has("read", "only")
+        && !has("read", "write")
+        && !is_stricter
+        && !has("read", "uncommitted")
+    {
+        true => Reads::Begin { read_committed: has("read", "committed") },
         false => Reads::No,
     }
 }
@@ -51,15 +116,21 @@ mod tests {
 
     #[test]
     fn only_what_is_known_to_read_goes_to_a_standby() {
-        assert!(WRITES.is_sorted());
-        for text in [
-            "SELECT 1",
-            "select a, count(*) from t where b in ($1, $2) group by a;",
-            "WITH x AS (SELECT now()) SELECT * FROM x JOIN u USING (id)",
-            "VALUES (1), (2)",
-            "TABLE t",
+        for (text, reads) in [
+            ("SELECT 1", Reads::Query),
+            ("select a, count(*) from t where b in ($1, 'for update') group by a;", Reads::Query),
+            ("VALUES (1), (2)", Reads::Query),
+            ("TABLE t", Reads::Query),
+            ("WITH x AS (SELECT now()) SELECT * FROM x JOIN u USING (id)", Reads::Timed),
+            ("SELECT pg_catalog.pg_is_in_recovery()", Reads::Introspection),
+            ("BEGIN READ ONLY", Reads::Begin { read_committed: false }),
+            (
+                "start transaction isolation level read committed, read only",
+                Reads::Begin { read_committed: true },
+            ),
+            ("COMMIT;", Reads::End),
         ] {
-            assert_eq!(of(text.as_bytes()), Reads::Once, "{text}");
+            assert_eq!(of(text.as_bytes()), reads, "{text}");
         }
         for text in [
             "",
@@ -69,22 +140,20 @@ mod tests {
             "WITH x AS (DELETE FROM t RETURNING *) SELECT * FROM x",
             "SELECT nextval('s')",
             "SELECT app.enter($1)",
-            "SELECT pg_is_in_recovery()",
-            "SELECT pg_catalog.pg_is_in_recovery()",
             "SELECT state FROM pg_stat_activity",
+            "SELECT state FROM U&\"\\0070g_stat_activity\"",
             "SHOW transaction_read_only",
             "EXPLAIN ANALYZE SELECT 1",
             "BEGIN",
+            "BEGIN /* not read only */",
+            "BEGIN READ ONLY, READ WRITE",
             "BEGIN ISOLATION LEVEL SERIALIZABLE READ ONLY",
-            "BEGIN READ WRITE",
+            "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY",
+            "COMMIT AND CHAIN",
+            "ROLLBACK TO a",
             "COPY t TO STDOUT",
         ] {
             assert_eq!(of(text.as_bytes()), Reads::No, "{text}");
-        }
-        for text in
-            ["BEGIN READ ONLY", "start transaction isolation level repeatable read, read only"]
-        {
-            assert_eq!(of(text.as_bytes()), Reads::Transaction, "{text}");
         }
     }
 }

@@ -3,17 +3,20 @@
 //! Every name of the question is qualified, and the question disturbs nothing: it goes by a prepared statement
 //! with a name of its own, so that the client's statement without a name stays.
 
-use std::collections::BTreeSet;
-
 use crate::frames::message;
 use crate::prepared;
+use crate::setting_names::SettingNames;
 
 /// The name of our own statement.
 const OWN: &str = "quorate_proxy";
 
+/// The settings that belong to one transaction and not to the session.
+pub(crate) const TRANSACTION_SETTINGS: [&str; 3] =
+    ["transaction_isolation", "transaction_read_only", "transaction_deferrable"];
+
 /// Kinds of rows: the question and [`State::read`] have to agree on them.
 const QUESTION: &str = "\
-SELECT 'setting', name, setting, '' FROM pg_catalog.pg_settings \
+SELECT 'setting', name, setting, '' FROM pg_catalog.pg_show_all_settings() \
   WHERE source OPERATOR(pg_catalog.=) 'session' \
 UNION ALL SELECT 'encoding', pg_catalog.current_setting('client_encoding'), '', '' \
 UNION ALL SELECT 'role', pg_catalog.current_setting('role'), \
@@ -22,12 +25,13 @@ UNION ALL SELECT CASE WHEN from_sql THEN 'sql' ELSE 'statement' END, name, state
   pg_catalog.array_to_string(parameter_types::pg_catalog.oid[], ' ') \
   FROM pg_catalog.pg_prepared_statements WHERE name OPERATOR(pg_catalog.<>) 'quorate_proxy' \
 UNION ALL SELECT 'channel', c, '', '' FROM pg_catalog.pg_listening_channels() c \
-UNION ALL SELECT 'pin', 'it has the temporary relation ' OPERATOR(pg_catalog.||) \
-  relname::pg_catalog.text, '', '' FROM pg_catalog.pg_class \
-  WHERE relnamespace OPERATOR(pg_catalog.=) pg_catalog.pg_my_temp_schema() \
+UNION ALL (SELECT 'pin', 'it has the temporary ' OPERATOR(pg_catalog.||) \
+  pg_catalog.pg_describe_object(classid, objid, 0), '', '' FROM pg_catalog.pg_depend \
+  WHERE refclassid OPERATOR(pg_catalog.=) 'pg_catalog.pg_namespace'::pg_catalog.regclass \
+  AND refobjid OPERATOR(pg_catalog.=) pg_catalog.pg_my_temp_schema() LIMIT 1) \
 UNION ALL SELECT 'pin', 'it has the cursor ' OPERATOR(pg_catalog.||) name, '', '' \
   FROM pg_catalog.pg_cursors WHERE is_holdable \
-UNION ALL SELECT 'pin', 'it holds an advisory lock', '', '' FROM pg_catalog.pg_locks \
+UNION ALL SELECT 'pin', 'it holds an advisory lock', '', '' FROM pg_catalog.pg_lock_status() \
   WHERE locktype OPERATOR(pg_catalog.=) 'advisory' \
   AND pid OPERATOR(pg_catalog.=) pg_catalog.pg_backend_pid()";
 
@@ -36,23 +40,14 @@ pub(crate) fn literal(text: &str) -> String {
     format!("E'{}'", text.replace('\\', "\\\\").replace('\'', "''"))
 }
 
-fn identifier(text: &str) -> String {
+/// A name as a quoted SQL identifier.
+pub(crate) fn identifier(text: &str) -> String {
     format!("\"{}\"", text.replace('"', "\"\""))
 }
 
 /// The messages that ask for the state, with these settings of the application.
-pub(crate) fn question(names: &BTreeSet<String>) -> Vec<u8> {
-    ask(QUESTION.to_owned(), names)
-}
-
-/// The same for a server that many clients share: of their statements only the names.
-pub(crate) fn question_of_many(names: &BTreeSet<String>) -> Vec<u8> {
-    let texts = "name, statement,";
-    let own = "name, CASE WHEN from_sql THEN statement ELSE '' END,";
-    ask(QUESTION.replace(texts, own), names)
-}
-
-fn ask(mut sql: String, names: &BTreeSet<String>) -> Vec<u8> {
+pub(crate) fn question(names: &SettingNames) -> Vec<u8> {
+    let mut sql = QUESTION.to_owned();
     for name in names.iter().map(|name| literal(name)) {
         let value = format!("pg_catalog.current_setting({name}, true)");
         sql.push_str(&format!(" UNION ALL SELECT 'setting', {name}, {value}, ''"));
@@ -108,7 +103,7 @@ impl State {
             let value = text(2);
             match (kind.as_str(), value) {
                 // Those of a transaction come and go with it. One without a value was never set.
-                ("setting", Some(value)) if !name.starts_with("transaction_") => {
+                ("setting", Some(value)) if !TRANSACTION_SETTINGS.contains(&name.as_str()) => {
                     state.settings.push((name, value));
                 }
                 ("role", Some(session)) if session != user => {
@@ -137,66 +132,9 @@ impl State {
         state
     }
 
-    /// What a client has that only says what it is called.
-    pub(crate) fn named(application: Option<String>) -> Self {
-        let settings = application.map(|name| ("application_name".to_owned(), name));
-        Self { settings: settings.into_iter().collect(), ..Self::default() }
-    }
-
-    /// Gives out the names of statements that were prepared by the protocol.
-    pub(crate) fn take_statements(&mut self) -> impl Iterator<Item = String> + use<> {
-        std::mem::take(&mut self.statements).into_iter().map(|(name, ..)| name)
-    }
-
-    /// The value of a setting of the session.
-    pub(crate) fn setting(&self, wanted: &str) -> Option<&str> {
-        self.settings.iter().find(|(name, _)| name == wanted).map(|(_, value)| value.as_str())
-    }
-
     /// Whether a statement of this name was prepared by the protocol.
     pub(crate) fn has_statement(&self, wanted: &[u8]) -> bool {
         self.statements.iter().any(|(name, ..)| name.as_bytes() == wanted)
-    }
-
-    /// Whether it listens to a channel, for which it needs a server also while it rests.
-    pub(crate) fn listens(&self) -> bool {
-        !self.channels.is_empty()
-    }
-
-    /// Whether statements were prepared by SQL.
-    pub(crate) fn has_sql(&self) -> bool {
-        !self.sql.is_empty()
-    }
-
-    /// The messages that make a session with this state one with the state `next`, and how often the server will be
-    /// ready after them. It may have `more` than what the state says.
-    pub(crate) fn change(&self, next: &Self, more: bool) -> (Vec<u8>, usize) {
-        let (mut out, mut answers) = (Vec::new(), 0);
-        let name = "application_name";
-        let only_named = |s: &Self| {
-            let is_plain = s.role.is_none() && !s.has_sql() && !s.listens();
-            is_plain && s.settings.iter().all(|(n, _)| n == name)
-        };
-        if !more && only_named(self) && only_named(next) {
-            let sql = format!("SET {name} = {}\0", literal(next.setting(name).unwrap_or_default()));
-            return (message(b'Q', sql.as_bytes()), 1);
-        }
-        if more || *self != Self::default() {
-            let all = [
-                "SET SESSION AUTHORIZATION DEFAULT\0",
-                "RESET ALL\0",
-                // To what the role has for itself.
-                "RESET ROLE\0",
-                "DEALLOCATE ALL\0",
-            ];
-            for sql in all.iter().take(if self.has_sql() { 4 } else { 3 }) {
-                out.extend(message(b'Q', sql.as_bytes()));
-                answers += 1;
-            }
-        }
-        let (restore, more) = next.restore();
-        out.extend(restore);
-        (out, answers + more)
     }
 
     /// The messages that make a new session the same, and how often the server will be ready after them.
@@ -212,9 +150,9 @@ impl State {
         let channels = self.channels.iter().map(|c| format!("LISTEN {}", identifier(c)));
         channels.for_each(|sql| run(&sql));
         self.settings.iter().for_each(|(name, value)| run(&set(name, value)));
-        self.sql.iter().for_each(|sql| run(sql));
-        // A role may not be allowed to do all that.
+        // After the settings, which the role may not be allowed to make, and before the statements, which may need it.
         self.role.iter().for_each(|role| run(&set("role", role)));
+        self.sql.iter().for_each(|sql| run(sql));
         for (name, sql, types) in &self.statements {
             let count = (types.len() as u16).to_be_bytes();
             let types: Vec<u8> = types.iter().flat_map(|t| t.to_be_bytes()).collect();

@@ -1,18 +1,14 @@
-//! Which statements may have changed what a session is, beside the data: its settings, its prepared
-//! statements, what it listens to.
+//! Estimates from its text whether a statement may commit, or may change the session's state.
 //!
-//! A statement that is known to leave all that alone is let go; of any other the server is asked later what
-//! the session has. So to take a harmless one for another costs one question, and no more. What a trigger or
-//! a function does that looks harmless here is not seen.
+//! The estimate errs on the side of caution: quotes are ignored, so a word inside a string counts too. It decides how
+//! soon the server is asked for the session's state. It cannot see what triggers and views do, so the isolation of
+//! pooled clients does not depend on it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use crate::prepared::blank;
-
-/// Most settings of an application's own that are remembered for a session.
-const NAMES_MAX: usize = 32;
-/// Longest name of one, in bytes.
-const NAME_MAX: usize = 128;
+use crate::protocol::frontend;
+use crate::setting_names::SettingNames;
+use crate::sql::{blank, split_cstring as name};
 
 /// Statements that begin so change data at most.
 const HARMLESS: &[&str] = &[
@@ -102,6 +98,8 @@ const KNOWN: &[&str] = &[
     "greatest",
     "group",
     "in",
+    "inet_server_addr",
+    "inet_server_port",
     "intersect",
     "interval",
     "join",
@@ -199,11 +197,6 @@ const KNOWN: &[&str] = &[
     "within",
 ];
 
-/// Words of statements that may take a number from a sequence, by a default, a trigger or a function. Sorted.
-const TAKES: &[&str] = &["call", "copy", "delete", "do", "execute", "insert", "merge", "update"];
-/// So the others begin that may take one, by a function. Of the rest some must be alone in their batch. Sorted.
-const QUERIES: &[&str] = &["explain", "select", "table", "values", "with"];
-
 /// What statements may do beside reading and writing.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Effect {
@@ -213,10 +206,16 @@ pub(crate) struct Effect {
     pub(crate) commits: bool,
     /// They may give a transaction up, so that what follows stands alone.
     gives_up: bool,
-    /// They may take a number from a sequence.
-    pub(crate) takes_number: bool,
-    /// They may ask for the last number that the session has taken.
+    /// They call `lastval` or `currval`.
     pub(crate) asks_number: bool,
+    /// They seed the random number generator.
+    seeds: bool,
+    /// They call `current_setting`.
+    reads_setting: bool,
+    /// They call `set_config`.
+    writes_setting: bool,
+    /// They may refer to prepared statements by name, or list them.
+    pub(crate) names_statements: bool,
 }
 
 impl Effect {
@@ -225,7 +224,7 @@ impl Effect {
         let mut effect = Self::default();
         // Whether what comes next is the name of a table or an alias, which its columns may follow.
         let (mut names, mut named) = (false, false);
-        let (mut updates, mut is_query) = (false, false);
+        let mut updates = false;
         for word in words(text) {
             // Between the quoted parts of one name.
             if word.text == b"." {
@@ -239,18 +238,21 @@ impl Effect {
                 effect.gives_up |= word.is("rollback") || word.is("abort");
                 effect.touches |= !word.among(HARMLESS);
                 updates = word.is("update");
-                is_query |= word.among(QUERIES) || word.among(TAKES);
+                effect.names_statements |= word.is("prepare") || word.is("deallocate");
             }
-            if word.is_called && !named && !word.among(KNOWN) {
-                let plain = word.last();
-                let asks = plain.is("lastval") || plain.is("currval");
-                effect.touches = true;
-                effect.asks_number |= asks;
-                effect.takes_number |= is_query && !asks && !plain.is("set_config");
+            if word.is_called && !named {
+                let function = word.last();
+                effect.touches |= !word.among(KNOWN);
+                effect.asks_number |= function.is("lastval") || function.is("currval");
+                effect.seeds |= function.is("setseed");
+                effect.reads_setting |= function.is("current_setting");
+                effect.writes_setting |= function.is("set_config");
             }
-            effect.takes_number = effect.takes_number || (is_query && word.among(TAKES));
+            effect.names_statements |=
+                word.is("execute") || word.unqualified().is("pg_prepared_statements");
             effect.touches |= word.is("temp")
                 || word.is("temporary")
+                || word.begins("pg_temp")
                 || (updates && word.last().is("pg_settings"));
             names = ["into", "as", "update", "table"].iter().any(|before| word.is(before));
         }
@@ -261,17 +263,9 @@ impl Effect {
     pub(crate) fn of_part(text: &[u8], is_whole: bool) -> Self {
         match is_whole {
             true => Self::of(text),
-            false => Self { touches: true, commits: true, takes_number: true, ..Self::of(text) },
+            false => Self { touches: true, commits: true, ..Self::of(text) },
         }
     }
-}
-
-/// What a prepared statement may do whenever it runs.
-#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-struct Armed {
-    effect: Effect,
-    /// The name of a setting may be one of its parameters.
-    names_settings: bool,
 }
 
 /// What a session may have beside its data.
@@ -280,98 +274,99 @@ pub(crate) struct Trace {
     /// Something may have changed since the server was asked last.
     pub(crate) is_touched: bool,
     /// Settings with a dot in their name, which the server lists nowhere.
-    pub(crate) names: BTreeSet<String>,
+    pub(crate) names: SettingNames,
     /// What cannot be taken elsewhere, and is shown nowhere.
     pub(crate) pinned: Option<&'static str>,
+    /// The caller keeps track of prepared statements itself, so Parse and Close do not set `is_touched`.
+    pub(crate) ignores_statements: bool,
+    /// `setseed` has been called.
+    pub(crate) is_seeded: bool,
+    /// `lastval` or `currval` has been called since the caller cleared this.
+    pub(crate) asked_number: bool,
     /// What is under way may make something final: nobody can say then what became of it.
     pub(crate) may_commit: bool,
     /// What is under way may give its transaction up.
     gives_up: bool,
     /// The statement without a name.
-    unnamed: Armed,
+    unnamed: Effect,
     /// Those with one that may change the session, or end a transaction.
-    named: BTreeMap<Box<[u8]>, Armed>,
+    named: BTreeMap<Box<[u8]>, Effect>,
     /// Portals that end a transaction. They may be run in a later batch than the one that binds them.
     portals: Vec<(Box<[u8]>, Effect)>,
 }
 
-/// The text until a zero byte, and what follows that.
-fn name(bytes: &[u8]) -> (&[u8], &[u8]) {
-    let end = bytes.iter().position(|b| *b == 0).unwrap_or(bytes.len());
-    (&bytes[..end], bytes.get(end + 1..).unwrap_or_default())
-}
-
 impl Trace {
-    /// The client has sent a message with this tag and content, which may be its beginning only.
+    /// Records a client's message, of which `body` may be only the beginning.
     pub(crate) fn sent(&mut self, tag: u8, body: &[u8], is_whole: bool) {
         match tag {
-            b'Q' => _ = self.query(body, is_whole),
-            b'P' => self.prepare(body, is_whole),
-            b'B' => {
-                let (portal, rest) = name(body);
-                let armed = match name(rest).0 {
-                    b"" => self.unnamed,
-                    statement => self.named.get(statement).copied().unwrap_or_default(),
-                };
-                self.bind(portal, armed.effect);
-                if armed.names_settings {
-                    self.collect(body);
-                }
+            frontend::QUERY => self.query(body, Effect::of_part(body, is_whole)),
+            frontend::PARSE => {
+                let (statement, rest) = name(body);
+                let text = name(rest).0;
+                self.parse(statement, text, Effect::of_part(text, is_whole));
             }
-            b'E' => self.execute(body),
-            // A function by its number.
-            b'F' => (self.is_touched, self.may_commit) = (true, true),
-            // The end of a statement that has a name.
-            b'C' => self.is_touched |= body.starts_with(b"S") && body != b"S\0",
+            frontend::BIND => self.bind(body),
+            frontend::EXECUTE => self.execute(body),
+            frontend::FUNCTION_CALL => (self.is_touched, self.may_commit) = (true, true),
+            frontend::CLOSE if !self.ignores_statements => {
+                self.is_touched |= body.starts_with(b"S") && body != b"S\0";
+            }
             _ => {}
         }
     }
 
-    /// The client has sent a query.
-    pub(crate) fn query(&mut self, text: &[u8], is_whole: bool) -> Effect {
-        let effect = Effect::of_part(text, is_whole);
-        if effect.touches {
-            self.read(text);
-        }
+    /// Records a simple query.
+    pub(crate) fn query(&mut self, text: &[u8], effect: Effect) {
+        self.read(text, effect);
+        self.apply(effect);
         self.run(effect);
-        effect
     }
 
-    fn prepare(&mut self, body: &[u8], is_whole: bool) {
-        let (statement, rest) = name(body);
-        let text = name(rest).0;
-        let effect = Effect::of_part(text, is_whole);
-        if effect.touches {
-            self.read(text);
-        }
-        let armed = Armed { effect, names_settings: effect.touches && names_settings(text) };
+    /// Records a Parse message.
+    pub(crate) fn parse(&mut self, statement: &[u8], text: &[u8], effect: Effect) {
+        self.read(text, effect);
         if statement.is_empty() {
-            self.unnamed = armed;
+            self.unnamed = effect;
             return;
         }
-        // A statement with a name is something to take along.
-        self.is_touched = true;
-        // A harmless one replaces nothing: the server refuses it where the name is taken.
+        self.is_touched |= !self.ignores_statements;
+        // The effects add up, because the server refuses this Parse if the name is taken.
         if effect.touches || effect.commits || effect.gives_up {
             let known = self.named.entry(statement.into()).or_default();
-            known.effect.touches |= effect.touches;
-            known.effect.commits |= effect.commits;
-            known.effect.gives_up |= effect.gives_up;
-            known.names_settings |= armed.names_settings;
+            known.touches |= effect.touches;
+            known.commits |= effect.commits;
+            known.gives_up |= effect.gives_up;
+            known.asks_number |= effect.asks_number;
+            known.seeds |= effect.seeds;
+            known.writes_setting |= effect.writes_setting;
         }
     }
 
-    /// The client has bound a statement to a portal.
-    pub(crate) fn bind(&mut self, portal: &[u8], effect: Effect) {
-        self.is_touched |= effect.touches;
+    fn bind(&mut self, body: &[u8]) {
+        let (portal, rest) = name(body);
+        let effect = match name(rest).0 {
+            b"" => self.unnamed,
+            statement => self.named.get(statement).copied().unwrap_or_default(),
+        };
+        self.apply(effect);
+        if effect.touches {
+            self.names.scan_parameters(body, effect.writes_setting);
+            self.check_names();
+        }
         self.portals.retain(|(name, _)| **name != *portal);
         if effect.commits || effect.gives_up {
             self.portals.push((portal.into(), effect));
         }
     }
 
+    fn apply(&mut self, effect: Effect) {
+        self.is_touched |= effect.touches;
+        self.is_seeded |= effect.seeds;
+        self.asked_number |= effect.asks_number;
+    }
+
     /// The client has sent the message that runs a portal.
-    pub(crate) fn execute(&mut self, body: &[u8]) {
+    fn execute(&mut self, body: &[u8]) {
         let portal = self.portals.iter().position(|(portal, _)| **portal == *name(body).0);
         let effect = portal.map(|i| self.portals.swap_remove(i).1);
         self.run(effect.unwrap_or_default());
@@ -395,28 +390,19 @@ impl Trace {
         self.named.retain(|name, _| has(name));
     }
 
-    /// Looks at the text of statements that may change something.
-    pub(crate) fn read(&mut self, text: &[u8]) {
-        self.is_touched = true;
-        if names_settings(text) {
-            self.collect(text);
+    /// Collects what only the text of a statement shows.
+    fn read(&mut self, text: &[u8], effect: Effect) {
+        if effect.touches || effect.reads_setting {
+            self.names.scan(text);
+            self.check_names();
         }
-        if words(text).any(|w| w.is_first && w.is("load")) {
+        if effect.touches && words(text).any(|w| w.is_first && w.is("load")) {
             self.pinned = Some("it has loaded a library");
         }
     }
 
-    /// Remembers everything that could be the name of a setting of an application.
-    pub(crate) fn collect(&mut self, text: &[u8]) {
-        for word in words(text).filter(|w| w.text.contains(&b'.') && w.text.len() <= NAME_MAX) {
-            let name = String::from_utf8_lossy(word.text).to_ascii_lowercase();
-            let begins = |part: &str| part.starts_with(|c: char| c.is_alphabetic() || c == '_');
-            if name.split('.').all(begins) {
-                self.names.insert(name);
-            }
-        }
-        if self.names.len() > NAMES_MAX {
-            self.names.clear();
+    fn check_names(&mut self) {
+        if self.names.overflowed {
             self.pinned = Some("it has too many settings of its own");
         }
     }
@@ -430,14 +416,6 @@ pub(crate) fn gives_up(tag: u8, body: &[u8]) -> bool {
         _ => return false,
     };
     words(text).next().is_some_and(|w| w.is("rollback") || w.is("abort"))
-}
-
-/// Whether statements may set something by a name that stands in them, or in their parameters.
-pub(crate) fn names_settings(text: &[u8]) -> bool {
-    let begins = |word: &Word<'_>| {
-        word.is_first && ["set", "reset", "do", "call"].iter().any(|first| word.is(first))
-    };
-    words(text).any(|word| begins(&word) || word.last().is("set_config"))
 }
 
 /// Whether statements may change what the session is.
@@ -542,9 +520,7 @@ mod tests {
 
     #[test]
     fn lists_are_sorted() {
-        assert!(
-            HARMLESS.is_sorted() && KNOWN.is_sorted() && TAKES.is_sorted() && QUERIES.is_sorted()
-        );
+        assert!(HARMLESS.is_sorted() && KNOWN.is_sorted());
     }
 
     #[test]
@@ -586,6 +562,7 @@ mod tests {
             "SELECT pg_advisory_lock(1)",
             "SELECT * INTO TEMP x FROM t",
             "CREATE TEMPORARY TABLE x (a int)",
+            "SELECT 1 INTO pg_temp.x",
             "PREPARE x AS SELECT 1",
             "EXECUTE x",
             "DECLARE c CURSOR WITH HOLD FOR SELECT 1",
@@ -607,11 +584,11 @@ mod tests {
         trace.sent(b'P', b"s1\0SELECT set_config($1, $2, false)\0\0\0", true);
         trace.is_touched = false;
         trace.sent(b'B', b"\0s1\0\0\0\0\x02\0\0\0\x08app.user\0\0\0\x01a\0\0", true);
-        assert!(trace.is_touched && trace.names.contains("app.user"), "{trace:?}");
+        assert!(trace.is_touched && trace.names.iter().eq(["app.user"]), "{trace:?}");
         // Neither the names of columns are settings, nor what stands in parameters.
-        trace.names.clear();
+        trace.names = SettingNames::default();
         trace.sent(b'Q', b"SELECT own(u.id) FROM u\0", true);
-        assert!(trace.is_touched && trace.names.is_empty(), "{trace:?}");
+        assert!(trace.is_touched && trace.names.iter().count() == 0, "{trace:?}");
         trace.sent(b'Q', b"LOAD 'auto_explain'\0", true);
         assert!(trace.pinned.is_some());
     }
@@ -700,7 +677,7 @@ mod tests {
         ) {
             let effect = Effect::of(text.as_bytes());
             prop_assert_eq!(effect, Effect::of(text.to_ascii_uppercase().as_bytes()));
-            prop_assert!(reads::of(text.as_bytes()) == Reads::No || effect == Effect::default());
+            prop_assert!(reads::of(text.as_bytes()) == Reads::No || !(effect.touches || effect.commits));
         }
     }
 }

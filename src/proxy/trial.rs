@@ -7,10 +7,11 @@ use std::collections::BTreeSet;
 use crate::balancer::{self, Header};
 use crate::frames::{self, HEAD, message};
 use crate::opening::{self, Opening};
-use crate::pool::trial::{self, Whose};
+use crate::pool::trial::{self, Startup};
+use crate::protocol::{backend, frontend};
 use crate::reads::{self, Reads};
 use crate::scram::{Door, Guest, Verifier};
-use crate::talk::Talk;
+use crate::sql::split_cstring;
 use crate::touch::{Effect, Trace, gives_up};
 use crate::{positions, prepared, refusal, role};
 
@@ -22,11 +23,11 @@ pub fn opens(bytes: &[u8]) {
         && let Ok(Opening::Start(start)) = opening::read(packet)
     {
         // What a server is begun with is such a packet itself, and stays what it is.
-        let whose = Whose::of(&start);
-        let Ok(Opening::Start(again)) = opening::read(&whose.start.raw) else {
-            panic!("a server does not take what it is begun with: {:?}", whose.start)
+        let startup = Startup::of(&start);
+        let Ok(Opening::Start(again)) = opening::read(&startup.start.raw) else {
+            panic!("a server does not take what it is begun with: {:?}", startup.start)
         };
-        assert_eq!((&again.user, &again.raw), (&start.user, &Whose::of(&again).start.raw));
+        assert_eq!((&again.user, &again.raw), (&start.user, &Startup::of(&again).start.raw));
     }
     let mut there = 0;
     while let Header::Wants(more) = balancer::read(&bytes[..there]) {
@@ -61,96 +62,93 @@ pub fn reads(text: &[u8]) {
     let said = of(text);
     assert_eq!(said, of(&text.to_ascii_uppercase()), "letters of another size");
     assert_eq!(said, of(&[b" \n", text, b" "].concat()), "with blanks around it");
-    if said.2 == Reads::Once {
+    if said.2 == Reads::Query {
         assert!(!said.0.touches && !said.0.commits, "it only reads, and changes something");
     }
     let mut trace = Trace::default();
     for _ in 0..3 {
-        trace.read(text);
-        trace.collect(text);
+        trace.sent(b'Q', text, true);
     }
-    assert!(trace.names.len() <= 32);
+    assert!(trace.names.iter().count() <= crate::setting_names::NAMES_MAX);
     let text = String::from_utf8_lossy(text);
     if let Some(alone) = prepared::statement(&text, "x") {
         assert!(alone.get(..7).is_some_and(|first| first.eq_ignore_ascii_case("prepare")));
     }
 }
 
-/// A PostgreSQL that is asked by these messages, up to the first error: what it answers, as whole messages. It refuses
-/// what has an exclamation mark, and statements that it does not have.
-fn serve(asked: &[u8]) -> Vec<u8> {
-    let mut known: BTreeSet<&[u8]> = BTreeSet::new();
-    let (mut said, mut at, mut failed) = (Vec::new(), 0, false);
-    let until_zero = |text: &[u8]| text.iter().position(|b| *b == 0).unwrap_or(text.len());
-    while let Ok(Some((tag, length))) = frames::head(&asked[at..]) {
-        let Some(body) = asked.get(at + HEAD..at + length) else { break };
-        at += length;
-        let name = &body[..until_zero(body)];
-        let second = body.get(name.len() + 1..).unwrap_or_default();
-        let second = &second[..until_zero(second)];
-        let refuses = body.contains(&b'!')
-            || (tag == b'B' && !known.contains(second))
-            || (tag == b'D' && name.first() == Some(&b'S') && !known.contains(&name[1..]));
-        if failed && tag != b'S' {
-            continue;
+/// A model of PostgreSQL that answers one message at a time. It rejects texts with an exclamation mark, statements
+/// that it does not have, and names that are taken.
+fn server() -> impl FnMut(&[u8]) -> Vec<u8> {
+    let (mut known, mut is_skipping) = (BTreeSet::<Vec<u8>>::new(), false);
+    move |request| {
+        let (tag, body) = (request[0], &request[HEAD..]);
+        let (first, rest) = split_cstring(body);
+        let statement = first.strip_prefix(b"S");
+        if tag == frontend::SYNC {
+            is_skipping = false;
+            return message(backend::READY_FOR_QUERY, b"I");
         }
-        let is_ended = matches!(tag, b'Q' | b'F' | b'S');
-        if refuses && tag != b'S' {
-            said.extend(message(b'E', b"SERROR\0C42601\0\0"));
-            failed = true;
-        } else {
-            match tag {
-                b'P' => _ = known.insert(name),
-                b'C' if name.first() == Some(&b'S') => _ = known.remove(&name[1..]),
-                b'Q' => {
-                    known.remove(&b""[..]);
-                    let words: Vec<&[u8]> = name.split(|b| *b == b' ').collect();
-                    match words.as_slice() {
-                        [b"DEALLOCATE", b"ALL"] => known.clear(),
-                        [b"DEALLOCATE", one] if !known.remove(one) => failed = true,
-                        _ => {}
-                    }
-                }
-                _ => {}
+        if is_skipping {
+            return Vec::new();
+        }
+        if tag == frontend::QUERY || (tag == frontend::PARSE && first.is_empty()) {
+            known.remove(&b""[..]);
+        }
+        let complete = |tag: &[u8]| message(backend::COMMAND_COMPLETE, &[tag, b"\0"].concat());
+        let replies = match tag {
+            _ if body.contains(&b'!') => None,
+            frontend::PARSE => {
+                known.insert(first.to_vec()).then(|| message(backend::PARSE_COMPLETE, b""))
             }
-            said.extend(match tag {
-                b'P' => message(b'1', b""),
-                b'B' => message(b'2', b""),
-                b'C' => message(b'3', b""),
-                b'D' => message(b'n', b""),
-                b'E' | b'Q' | b'F' if !failed => message(b'C', b"SELECT 1\0"),
-                b'E' | b'Q' | b'F' => message(b'E', b"SERROR\0C26000\0\0"),
-                _ => Vec::new(),
-            });
-        }
-        if is_ended {
-            said.extend(message(b'Z', b"I"));
-            if failed {
-                break;
+            frontend::BIND => {
+                known.contains(split_cstring(rest).0).then(|| message(backend::BIND_COMPLETE, b""))
             }
-        }
+            frontend::DESCRIBE => match statement {
+                Some(name) => known.contains(name).then(|| {
+                    [
+                        message(backend::PARAMETER_DESCRIPTION, &[0; 2]),
+                        message(backend::NO_DATA, b""),
+                    ]
+                    .concat()
+                }),
+                None => Some(message(backend::NO_DATA, b"")),
+            },
+            frontend::CLOSE => {
+                statement.map(|name| known.remove(name));
+                Some(message(backend::CLOSE_COMPLETE, b""))
+            }
+            frontend::QUERY => match first.strip_prefix(b"DEALLOCATE ") {
+                Some(b"ALL") => Some(complete(first)).inspect(|_| known.clear()),
+                Some(name) => known.remove(name).then(|| complete(b"DEALLOCATE")),
+                None => Some(complete(b"SELECT 1")),
+            },
+            frontend::EXECUTE | frontend::FUNCTION_CALL => Some(complete(b"SELECT 1")),
+            _ => Some(Vec::new()),
+        };
+        let is_query = matches!(tag, frontend::QUERY | frontend::FUNCTION_CALL);
+        is_skipping = replies.is_none() && !is_query;
+        let mut replies =
+            replies.unwrap_or_else(|| message(backend::ERROR_RESPONSE, b"SERROR\0C26000\0\0"));
+        replies.extend(
+            is_query.then(|| message(backend::READY_FOR_QUERY, b"I")).into_iter().flatten(),
+        );
+        replies
     }
-    said
 }
 
-/// What a client says to a server that it shares, in pieces of so many bytes: it hears what a server of its own would
-/// have answered, and no more.
+/// What a pooled client sends, in pieces of this many bytes: it receives what a server of its own would have sent,
+/// also if it gets another server after each batch.
 pub fn talks(said: &[u8], piece: usize) {
-    let Some(asked) = trial::says(said, piece.max(1)) else { return };
-    let (mut talk, mut at) = (Talk::default(), 0);
-    while let Ok(Some((tag, length))) = frames::head(&asked.out[at..]) {
-        talk.sent(tag);
-        at += length;
+    let (mut direct, mut expected, mut rest) = (server(), Vec::new(), said);
+    while let Ok(Some((_, length))) = frames::head(rest) {
+        let Some((request, after)) = rest.split_at_checked(length) else { return };
+        expected.extend(direct(request));
+        rest = after;
     }
-    assert_eq!(at, asked.out.len(), "half a message is sent");
-    let heard = trial::hears(asked, serve, piece.max(1));
-    let tags = |bytes: &[u8]| {
-        let (mut tags, mut at) = (String::new(), 0);
-        while let Ok(Some((tag, length))) = frames::head(&bytes[at..]) {
-            tags.push(char::from(tag));
-            at += length;
+    for moves in [false, true] {
+        if let Some(received) = trial::exchange(said, piece.max(1), moves, server) {
+            let text = String::from_utf8_lossy;
+            assert_eq!(text(&received), text(&expected), "for {:?}, moving: {moves}", text(said));
         }
-        tags
-    };
-    assert_eq!(tags(&heard), tags(&serve(said)), "of {:?}", String::from_utf8_lossy(said));
+    }
 }

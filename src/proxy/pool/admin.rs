@@ -1,8 +1,13 @@
 //! What an operator can see of the pools, and do to them.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use super::Pools;
+use super::allocator::{PoolState, Pools};
+use super::limits::matches;
+use super::slot::{Status, Usage};
+use crate::sessions::lock;
 
 /// The server connections of one user and database at one member.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -68,31 +73,152 @@ pub enum ServerState {
     Free,
 }
 
+/// The counters behind [`PoolStats`].
+#[derive(Debug, Default)]
+pub(super) struct Counters {
+    transactions: AtomicU64,
+    handoffs: AtomicU64,
+    connects: AtomicU64,
+    wait_micros: AtomicU64,
+    wait_timeouts: AtomicU64,
+}
+
+impl Counters {
+    pub(super) fn count_transactions(&self, count: u64) {
+        self.transactions.fetch_add(count, Ordering::Relaxed);
+    }
+
+    pub(super) fn count_handoff(&self) {
+        self.handoffs.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(super) fn count_connect(&self) {
+        self.connects.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(super) fn count_wait(&self, time: Duration) {
+        self.wait_micros
+            .fetch_add(u64::try_from(time.as_micros()).unwrap_or_default(), Ordering::Relaxed);
+    }
+
+    pub(super) fn count_wait_timeout(&self) {
+        self.wait_timeouts.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(super) fn has_connected(&self) -> bool {
+        self.connects.load(Ordering::Relaxed) > 0
+    }
+
+    fn stats(&self) -> PoolStats {
+        let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        PoolStats {
+            transactions: read(&self.transactions),
+            handoffs: read(&self.handoffs),
+            connects: read(&self.connects),
+            wait_time: Duration::from_micros(read(&self.wait_micros)),
+            wait_timeouts: read(&self.wait_timeouts),
+        }
+    }
+}
+
+fn server_info(status: &Arc<Status>) -> Option<ServerInfo> {
+    let client = Some(status.client.load(Ordering::Relaxed)).filter(|pid| *pid != 0);
+    let state = match status.usage() {
+        Usage::Active => ServerState::Active,
+        Usage::Pinned => ServerState::Pinned,
+        Usage::Idle | Usage::Releasing if client.is_some() => ServerState::Idle,
+        Usage::Idle | Usage::Releasing | Usage::Free => ServerState::Free,
+    };
+    Some(ServerInfo { pid: status.backend.get()?.0, state, client, age: status.created.elapsed() })
+}
+
+fn pool_info(state: &PoolState) -> PoolInfo {
+    let pool = &state.pool;
+    PoolInfo {
+        address: pool.address.to_string(),
+        user: pool.group.user.clone(),
+        database: pool.group.database.clone(),
+        size: pool.limits.size,
+        pinned_max: pool.limits.pinned_max,
+        waiting: state.waiters.len(),
+        longest_wait: state
+            .waiters
+            .front()
+            .map(|waiter| waiter.since.elapsed())
+            .unwrap_or_default(),
+        servers: state.slots.values().filter_map(server_info).collect(),
+        stats: pool.counters.stats(),
+    }
+}
+
 impl Pools {
     /// The pools of a cluster.
-    pub(crate) fn list(&self, _cluster: &str) -> Vec<PoolInfo> {
-        Vec::new()
+    pub(crate) fn list(&self, cluster: &str) -> Vec<PoolInfo> {
+        let registry = lock(&self.registry);
+        registry
+            .pools
+            .values()
+            .filter(|state| state.pool.group.cluster == cluster)
+            .map(pool_info)
+            .collect()
+    }
+
+    /// The connections to these addresses: how many are in use, and how many another client could get.
+    pub(crate) fn count(&self, addresses: &[&str]) -> (usize, usize) {
+        let registry = lock(&self.registry);
+        let pools =
+            registry.pools.values().filter(|state| addresses.contains(&&*state.pool.address));
+        pools.flat_map(|state| state.slots.values()).fold((0, 0), |(busy, free), status| {
+            match status.usage() {
+                Usage::Active | Usage::Pinned => (busy + 1, free),
+                Usage::Idle | Usage::Releasing | Usage::Free => (busy, free + 1),
+            }
+        })
     }
 
     /// Closes the matching connections: free ones now, others at their next transaction boundary, pinned ones when
     /// they are unpinned. Returns how many there are.
     pub(crate) fn reconnect(
-        &self,
-        _cluster: &str,
-        _user: Option<&str>,
-        _database: Option<&str>,
+        self: &Arc<Self>,
+        cluster: &str,
+        user: Option<&str>,
+        database: Option<&str>,
     ) -> usize {
-        0
+        self.update(|registry, deferred| {
+            let mut count = 0;
+            for state in registry.pools.values_mut() {
+                if state.pool.group.cluster == cluster && matches(user, database, &state.pool.group)
+                {
+                    count += state.slots.len();
+                    state.slots.values().for_each(|status| status.retire());
+                    state.free.drain(..).for_each(|server| deferred.close(server));
+                }
+            }
+            count
+        })
     }
 
     /// Makes new transactions on a database wait, and closes its connections as [`Self::reconnect`] does.
-    pub(crate) fn pause(&self, _cluster: &str, _database: &str) {}
+    pub(crate) fn pause(self: &Arc<Self>, cluster: &str, database: &str) {
+        self.paused
+            .send_if_modified(|paused| paused.insert((cluster.to_owned(), database.to_owned())));
+        self.reconnect(cluster, None, Some(database));
+    }
 
     /// Ends a pause.
-    pub(crate) fn resume(&self, _cluster: &str, _database: &str) {}
+    pub(crate) fn resume(self: &Arc<Self>, cluster: &str, database: &str) {
+        self.paused
+            .send_if_modified(|paused| paused.remove(&(cluster.to_owned(), database.to_owned())));
+        self.update(|_, _| ());
+    }
 
     /// The paused databases of a cluster.
-    pub(crate) fn paused(&self, _cluster: &str) -> Vec<String> {
-        Vec::new()
+    pub(crate) fn paused(&self, cluster: &str) -> Vec<String> {
+        let paused = self.paused.borrow();
+        paused
+            .iter()
+            .filter(|(of, _)| of == cluster)
+            .map(|(_, database)| database.clone())
+            .collect()
     }
 }

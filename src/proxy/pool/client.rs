@@ -1,459 +1,405 @@
-//! The life of a client that shares its servers.
+//! A pooled client while it has no server connection: idle, or waiting for one.
 
 use std::future::poll_fn;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
-use std::task::Poll;
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until};
 use tracing::debug;
 
-use super::speech::Speech;
-use super::whose::Whose;
-use super::work::{Done, Work, listen};
-use super::{Lease, Pool, Pools, Wanted};
+use super::attachment::Attachment;
+use super::connect::Connector;
+use super::exchange::is_complete;
+use super::group::Membership;
+use super::login::Welcome;
+use super::routing::{self, Route};
+use super::server::Server;
+use super::session_state::{Isolation, SessionState};
 use crate::account::count;
+use crate::commit_guard::CommitGuard;
+use crate::flow::{BUFFER, Backlog, read};
 use crate::frames::{self, batch, message};
-use crate::login::{self, Entered, Failure};
-use crate::opening::{Replication, Start};
+use crate::login::Failure;
 use crate::place::Seat;
-use crate::positions::{Sight, WANT, catches_up, too_old};
+use crate::positions::{Sight, WANT, too_old};
+use crate::protocol::{backend, frontend};
 use crate::refusal::Refusal;
-use crate::scram::Keys;
-use crate::session::{Port, Spread, nobody};
-use crate::sessions::{Connected, Open, order};
-use crate::state::State;
-use crate::touch::Trace;
+use crate::session::{Port, Spread};
+use crate::sessions::{Open, order};
 use crate::wire::{Wire, farewell};
 
-/// Pause before a server is tried again that could not be had.
-const PAUSE: Duration = Duration::from_millis(20);
-/// Longest wait for a login at a standby.
-const STANDBY: Duration = Duration::from_millis(500);
-/// So many places a client remembers. Then it forgets them all.
-const POOLS_MAX: usize = 8;
-/// A client whose reads were refused so often is served by the primary alone.
-const REFUSALS_MAX: u8 = 3;
+/// How much of a client's input is read ahead while it cannot be sent, in order to notice a disconnect.
+pub(super) const READ_AHEAD: usize = 64 * 1024;
+/// How long what a client has sent just before disconnecting may still take. Then it is canceled or dropped.
+pub(super) const LEAVE_GRACE: Duration = Duration::from_millis(200);
+/// A client whose reads have failed on standbys this often is served by the primary alone.
+const STANDBY_FAILURES_MAX: u8 = 3;
+/// The assumed duration of an inspection, until one has been measured.
+const INITIAL_HANDOFF_COST: Duration = Duration::from_millis(1);
 
-/// A client, and what it has of its own.
-pub(crate) struct Client {
-    /// With what it has said, and nobody has heard yet.
+/// What a client's next batch begins with.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Next {
+    /// Not enough of it has arrived.
+    Incomplete,
+    Request,
+    Terminate,
+}
+
+/// A transaction that has to be continued on the next connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Resume {
+    /// A read-only transaction at `READ COMMITTED` that has left a standby between two statements.
+    ReadOnly,
+    /// The same after an error.
+    Failed,
+    /// It was lost with its primary. The client waits for this many ReadyForQuery messages.
+    Lost(u32),
+}
+
+pub(super) struct Client {
+    pub(super) id: u64,
+    /// Its buffer has the input that has not been sent to a server.
     pub(super) wire: Wire,
-    /// The first packet for its servers.
-    pub(super) start: Arc<Start>,
-    keys: Keys,
-    pub(super) state: Arc<State>,
-    /// Where it had servers lately.
-    pools: Vec<Arc<Pool>>,
-    pub(super) speech: Speech,
-    pub(super) trace: Trace,
+    /// Bytes of an ignored message that are still to arrive.
+    to_skip: usize,
+    pub(super) to_client: Backlog,
     pub(super) open: Open,
-    /// It had a transaction whose primary was lost, and waits for so many answers.
-    pub(super) lost: Option<u32>,
-    /// What it has seen of the cluster; `None` where nobody asks.
+    pub(super) connector: Connector,
+    pub(super) session: SessionState,
+    pub(super) guard: CommitGuard,
+    pub(super) resume: Option<Resume>,
+    /// When its latest transaction ended.
+    pub(super) idle_since: Instant,
+    /// How long the latest inspection took.
+    pub(super) handoff_cost: Duration,
+    /// Whether its latest pause between transactions was shorter than a handoff would have been.
+    pub(super) is_eager: bool,
+    /// Number of connections in a row that could not take its state.
+    pub(super) reset_failures: u8,
+    /// What it has seen of the cluster; `None` if no standby ever answers for it.
     pub(super) sight: Option<Arc<Mutex<Sight>>>,
-    /// What it wants now is for the primary: a standby has refused it.
-    is_refused: bool,
-    /// How often that was so.
-    refusals: u8,
-    /// When it said last that it needs positions.
-    wanted: Option<Instant>,
+    /// Its next batch has to run on the primary.
+    pub(super) needs_primary: bool,
+    standby_failures: u8,
+    /// When it last asked for the members' LSNs to be followed.
+    wanted_positions: Option<Instant>,
+    _membership: Membership,
 }
 
-/// Lets a client in that can share servers. `None` where it cannot: the proxy does not know its password, or it is
-/// there for replication.
-pub(crate) async fn begin(
-    wire: &mut Wire,
-    port: &Port,
-    connected: &Connected,
-    start: &Start,
-) -> Result<Option<Welcome>, Failure> {
-    let Some(sharing) = &port.sharing else { return Ok(None) };
-    let Some(verifiers) = &port.place.verifiers else { return Ok(None) };
-    if start.replication != Replication::No {
-        return Ok(None);
-    }
-    // Nobody else looks whether the password is still the one.
-    let Some(verifier) = verifiers.of(&start.user, true).await else { return Ok(None) };
-    let whose = Whose::of(start);
-    if !whose.version.is_empty() {
-        wire.send(&whose.version).await.map_err(|_| Failure::Gone)?;
-    }
-    let (last, keys) = match timeout(port.login, login::prove_to_us(wire, start, verifier)).await {
-        Ok(proved) => proved?,
-        Err(_) => {
-            let text = format!("the login took over {} ms", port.login.as_millis());
-            return Err(Refusal::protocol(text).into());
-        }
-    };
-    let (cluster, pools) = (&port.place.settings.name, &sharing.pools);
-    let greeting = match pools.greeting(cluster, &whose.start) {
-        Some(greeting) => greeting,
-        None => {
-            // The rules of the cluster decide who may come in.
-            let lease = lead(wire, port, pools, (&whose.start, &keys)).await?;
-            let greeting = lease.server.greeting.clone();
-            pools.remember(cluster, &whose.start, &greeting);
-            lease.give_back();
-            greeting
-        }
-    };
-    let said = [&last[..], &message(b'R', &[0; 4]), &greeting].concat();
-    greet(wire, port, connected, (whose, keys), said).await.map(Some)
-}
-
-/// The same for a client that a server has let in, where the proxy can log in for it elsewhere. That server is left.
-pub(crate) async fn adopt(
-    wire: &mut Wire,
-    port: &Port,
-    connected: &Connected,
-    start: &Start,
-    entered: Entered,
-) -> Result<Welcome, Failure> {
-    let Entered { okay, greeting, keys, key, .. } = entered;
-    // It was the server that has told it which protocol is spoken.
-    let whose = Whose { secret_bytes: key.map_or(4, |key| key.secret.len()), ..Whose::of(start) };
-    let keys = keys.ok_or(Failure::Gone)?;
-    greet(wire, port, connected, (whose, keys), [okay, greeting].concat()).await
-}
-
-/// Tells a client that it is in.
-async fn greet(
-    wire: &mut Wire,
-    port: &Port,
-    connected: &Connected,
-    (whose, keys): (Whose, Keys),
-    mut said: Vec<u8>,
-) -> Result<Welcome, Failure> {
-    let Some(sharing) = &port.sharing else { return Err(Failure::Gone) };
-    let name = whose.state.setting("application_name").unwrap_or_default();
-    let who = (whose.start.user.as_str(), name);
-    let open = connected.open((&port.place.name, port.name), who, whose.secret_bytes, None)?;
-    said.extend(message(b'S', &[b"application_name\0", name.as_bytes(), b"\0"].concat()));
-    said.extend(open.key.encode());
-    said.extend(message(b'Z', b"I"));
-    wire.send(&said).await.map_err(|_| Failure::Gone)?;
-    let own = || (sharing.spread != Spread::Nothing).then(Arc::default);
-    let sight = port.place.user_sight(&whose.start).or_else(own);
-    Ok(Welcome { whose, keys, open, sight })
-}
-
-/// A client that was let in.
-pub(crate) struct Welcome {
-    whose: Whose,
-    keys: Keys,
-    open: Open,
-    sight: Option<Arc<Mutex<Sight>>>,
-}
-
-/// Leads to a server as soon as one is free that takes writes.
-async fn lead(
-    wire: &mut Wire,
-    port: &Port,
-    pools: &Pools,
-    (start, keys): (&Start, &Keys),
-) -> Result<Lease, Failure> {
-    let deadline = port.deadline();
-    let mut last = None;
-    loop {
-        let found = tokio::select! {
-            found = port.place.primary(deadline) => found,
-            () = wire.gone() => return Err(Failure::Gone),
-        };
-        let Some((server, epoch)) = found else { return Err(nobody(port, last).into()) };
-        let (reach, address) = (&port.reach, &server.address);
-        let wanted = Wanted { reach, address, epoch: Some(epoch), start, keys };
-        let leased = tokio::select! {
-            leased = pools.lease(wanted, deadline) => leased,
-            () = port.place.over(epoch) => continue,
-            () = wire.gone() => return Err(Failure::Gone),
-        };
-        match leased {
-            Ok(Some(lease)) => return Ok(lease),
-            Ok(None) => return Err(pools.full(start, port.wait).into()),
-            Err(Failure::Elsewhere(why)) => {
-                last = Some(format!("{} cannot be had: {why}", server.name));
-                if Instant::now() + PAUSE >= deadline {
-                    return Err(nobody(port, last).into());
-                }
-                sleep_until(Instant::now() + PAUSE).await;
-            }
-            Err(failure) => {
-                if matches!(failure, Failure::Words(_)) {
-                    pools.forget(&port.place.settings.name, start);
-                }
-                return Err(failure);
-            }
-        }
-    }
-}
-
-/// Serves a client until it leaves.
+/// Serves a client until it disconnects.
 pub(crate) async fn serve(wire: Wire, port: &Port, welcome: Welcome) {
-    let Welcome { whose, keys, open, sight } = welcome;
-    let Whose { start, state, .. } = whose;
-    let state = Arc::new(state);
+    let Some(sharing) = &port.sharing else { return };
+    let Welcome { class, keys, open, membership, session } = welcome;
+    let own_sight = || (sharing.spread != Spread::Nothing).then(Arc::default);
     let mut client = Client {
+        id: sharing.pools.next_id(),
         wire,
-        start,
-        keys,
-        state,
-        pools: Vec::new(),
-        speech: Speech::default(),
-        trace: Trace::default(),
+        to_skip: 0,
+        to_client: Backlog::default(),
         open,
-        lost: None,
-        sight,
-        is_refused: false,
-        refusals: 0,
-        wanted: None,
+        session,
+        guard: CommitGuard::new(port, &class.start, Some(&keys)),
+        resume: None,
+        idle_since: Instant::now(),
+        handoff_cost: INITIAL_HANDOFF_COST,
+        is_eager: false,
+        reset_failures: 0,
+        sight: port.place.user_sight(&class.start).or_else(own_sight),
+        needs_primary: false,
+        standby_failures: 0,
+        wanted_positions: None,
+        connector: Connector::new(sharing.pools.clone(), membership.0.clone(), class, keys),
+        _membership: membership,
     };
-    let words = loop {
-        match client.speaks().await {
-            Said::Something => {}
-            Said::Left => return,
-            Said::Orders(orders) => {
-                client.open.control.cancelled();
-                if orders & order::END != 0 {
-                    break Refusal::ending().encode();
-                }
-                continue;
-            }
+    let failure = loop {
+        if let Err(failure) = client.wait_for_request().await {
+            break failure;
         }
-        // An idle client has to be small.
-        let transacted = Box::pin(client.transact(port)).await;
-        client.open.control.note.open(false);
-        client.open.control.note.needs_primary(false);
-        if !matches!(transacted, Ok(()) | Err(Failure::Gone)) {
-            count(&port.place.counts.ended);
-        }
-        match transacted {
-            Ok(()) => {}
-            Err(Failure::Gone) => return,
-            Err(Failure::Words(words)) => break words,
-            Err(Failure::Refused(refusal)) => {
-                debug!(cluster = port.place.settings.name, %refusal, "a client was refused");
-                break refusal.encode();
-            }
-            Err(Failure::Elsewhere(why)) => break Refusal::nobody(why).encode(),
+        // Boxed, so that an idle client stays small.
+        if let Err(failure) = Box::pin(client.use_server(port)).await {
+            break failure;
         }
     };
-    farewell(&mut client.wire.stream, &words).await;
-}
-
-enum Said {
-    Something,
-    Left,
-    Orders(u8),
+    let words = client.last_words(port, failure);
+    if !words.is_empty() {
+        farewell(&mut client.wire.stream, &words).await;
+    }
 }
 
 impl Client {
-    /// Waits for the beginning of something.
-    async fn speaks(&mut self) -> Said {
-        loop {
-            // It waits for an answer, or has a transaction to end.
-            if self.lost.is_some() {
-                return Said::Something;
+    /// What the client is still to be sent when its session ends.
+    pub(super) fn last_words(&mut self, port: &Port, failure: Failure) -> Vec<u8> {
+        let error = match failure {
+            Failure::Gone => return Vec::new(),
+            Failure::Words(words) => words,
+            Failure::Refused(refusal) => {
+                debug!(cluster = port.place.settings.name, %refusal, "a pooled session ends");
+                refusal.encode()
             }
-            match frames::head(&self.wire.rest) {
-                // It has lost the server by which it listens.
-                Ok(None) if self.state.listens() => return Said::Something,
-                Ok(None) => {}
-                // It takes its leave.
-                Ok(Some((b'X', _))) => return Said::Left,
-                _ => return Said::Something,
-            }
-            let Self { wire, open, .. } = self;
-            match listen(wire, &open.control).await {
-                Ok(0) => {}
-                Ok(orders) if orders == order::LOOK => {}
-                Ok(orders) => return Said::Orders(orders),
-                Err(_) => return Said::Left,
-            }
-        }
-    }
-
-    /// A standby does not do what the client wants.
-    pub(super) fn refused(&mut self) {
-        (self.is_refused, self.refusals) = (true, self.refusals + 1);
-    }
-
-    /// Has a server for as long as something is under way.
-    async fn transact(&mut self, port: &Port) -> Result<(), Failure> {
-        let (mut lease, seat) = match self.standby(port).await {
-            Some((lease, seat)) => (lease, Some(seat)),
-            None => match self.lease(port).await? {
-                Some(lease) => (lease, None),
-                None => return Ok(()),
-            },
+            Failure::Elsewhere(why) => Refusal::nobody(why).encode(),
         };
-        match lease.server.become_that_of(self.open.key.pid, &self.state).await {
-            Ok(()) => {}
-            // Another one will do: what the client wants is still to be said.
-            Err(Failure::Elsewhere(_)) => return Ok(()),
-            Err(failure) => return Err(failure),
-        }
-        self.speech.turn();
-        let asked = lease.pool.asks_numbers.load(Ordering::Relaxed);
-        self.speech.asks_numbers |= asked;
-        let lost = self.lost.take();
-        let mut work = Work::begin(self, &mut lease, port);
-        if let Some(awaited) = lost {
-            match work.fail(awaited).await {
-                Ok(()) => {}
-                // It went with the old primary: the next one will do.
-                Err(Failure::Elsewhere(_)) => {
-                    self.lost = lost;
-                    return Ok(());
-                }
-                Err(failure) => return Err(failure),
-            }
-        }
-        let done = work.go_on(port).await;
-        if self.speech.asks_numbers && !asked {
-            lease.pool.asks_numbers.store(true, Ordering::Relaxed);
-        }
-        let done = done?;
-        if self.lost.is_some() {
-            count(&port.place.counts.lost);
-        }
-        self.is_refused &= seat.is_some();
-        match done {
-            Done::Free => lease.give_back(),
-            Done::Spoilt => {}
-            Done::Stale => Pools::leave(&lease.pool),
-        }
-        Ok(())
+        count(&port.place.counts.ended);
+        [std::mem::take(&mut self.to_client).left(), &error].concat()
     }
 
-    fn want_positions(&mut self, port: &Port) {
-        if self.wanted.is_none_or(|at| at.elapsed() > WANT) {
-            self.wanted = Some(Instant::now());
-            port.place.positions.want(&self.start, &self.keys);
-        }
-    }
-
-    /// Waits until the standby that it has to stay with shows all that its user has seen.
-    pub(super) async fn await_standby(
+    /// Reads more input. It is an error that the client has disconnected.
+    pub(super) fn poll_read(
         &mut self,
-        port: &Port,
-        address: &str,
-    ) -> Result<(), Refusal> {
-        self.want_positions(port);
-        match &self.sight {
-            Some(sight) if !catches_up(&port.place, sight, address, port.wait).await => {
-                let wait = port.wait.as_millis();
-                Err(Refusal::nobody(format!(
-                    "the session has to stay with a standby that lacks what its user has written; waited {wait} ms"
-                )))
+        cx: &mut Context<'_>,
+        buffer: &mut [u8],
+    ) -> Poll<Result<(), Failure>> {
+        let count = ready!(read(&mut self.wire.stream, cx, buffer)).map_err(|_| Failure::Gone)?;
+        self.wire.rest.extend_from_slice(&buffer[..count]);
+        Poll::Ready(Ok(()))
+    }
+
+    /// Looks at the input between two batches. Drops Flush and COPY messages, which begin nothing there.
+    pub(super) fn next(&mut self) -> Next {
+        let (input, mut at) = (&mut self.wire.rest, 0);
+        let next = loop {
+            let skipped = self.to_skip.min(input.len() - at);
+            (self.to_skip, at) = (self.to_skip - skipped, at + skipped);
+            match frames::head(&input[at..]) {
+                Ok(None) => break Next::Incomplete,
+                Ok(Some((frontend::TERMINATE, _))) => break Next::Terminate,
+                Ok(Some((
+                    frontend::FLUSH
+                    | frontend::COPY_DATA
+                    | frontend::COPY_DONE
+                    | frontend::COPY_FAIL,
+                    length,
+                ))) => self.to_skip = length,
+                Ok(Some((tag, length))) if !is_complete(tag, length, input.len() - at) => {
+                    break Next::Incomplete;
+                }
+                Ok(Some(_)) | Err(_) => break Next::Request,
             }
-            _ => Ok(()),
+        };
+        input.drain(..at);
+        next
+    }
+
+    /// Records that a request has arrived after an idle time.
+    pub(super) fn note_request(&mut self) {
+        self.is_eager = self.idle_since.elapsed() <= 2 * self.handoff_cost;
+    }
+
+    /// Waits until the client needs a server connection.
+    async fn wait_for_request(&mut self) -> Result<(), Failure> {
+        let mut timer = None;
+        loop {
+            // A client that listens needs a connection without asking for one.
+            let needs_server = self.resume.is_some() || !self.session.channels.is_empty();
+            match self.next() {
+                Next::Terminate => return Err(Failure::Gone),
+                Next::Incomplete if !needs_server => {}
+                Next::Request | Next::Incomplete => return Ok(()),
+            }
+            if self.wire.rest.is_empty() {
+                self.wire.rest = Vec::new();
+            }
+            if let Some(limit) = self.connector.pools.settings.client_idle_timeout {
+                timer.get_or_insert_with(|| Box::pin(sleep_until(self.idle_since + limit)));
+            }
+            let orders = poll_fn(|cx| {
+                match self.open.control.take(cx) {
+                    0 => {}
+                    orders => return Poll::Ready(Ok(orders)),
+                }
+                if timer.as_mut().is_some_and(|timer| timer.as_mut().poll(cx).is_ready()) {
+                    return Poll::Ready(Err(idle_timeout().into()));
+                }
+                ready!(self.to_client.flush(&mut self.wire.stream, cx))
+                    .map_err(|_| Failure::Gone)?;
+                BUFFER.with_borrow_mut(|buffer| self.poll_read(cx, buffer)).map_ok(|()| 0)
+            });
+            match orders.await? {
+                0 => self.note_request(),
+                orders => _ = self.obey_while_waiting(orders).await?,
+            }
         }
     }
 
-    /// A standby that can carry out what the client wants, and shows all that it has seen.
-    async fn standby(&mut self, port: &Port) -> Option<(Lease, Seat)> {
-        let sharing = port.sharing.as_ref().filter(|sharing| sharing.spread != Spread::Nothing)?;
-        self.want_positions(port);
-        let is_refused = self.is_refused || self.refusals >= REFUSALS_MAX;
-        if self.lost.is_some() || is_refused || self.state.listens() {
-            return None;
+    /// Carries out orders while no server works for the client. Returns whether its request was canceled.
+    async fn obey_while_waiting(&mut self, orders: u8) -> Result<bool, Failure> {
+        let is_canceled = orders & (order::CANCEL | order::END) == order::CANCEL
+            && self.resume.is_none()
+            && self.cancel_waiting().await;
+        self.open.control.cancelled();
+        match orders & order::END {
+            0 => Ok(is_canceled),
+            _ => Err(self.open.control.end_reason().into()),
         }
-        // The client may say so itself.
-        let reads = match self.state.setting("quorate.route") {
-            Some("primary") => false,
-            Some("standby") => true,
-            _ => sharing.spread == Spread::All || self.speech.reads(&self.wire.rest),
+    }
+
+    /// Cancels the request that waits between two transactions, and returns whether there was one.
+    pub(super) async fn cancel_waiting(&mut self) -> bool {
+        poll_fn(|cx| {
+            // A disconnect is noticed again at the next read.
+            while batch(&self.wire.rest).is_none()
+                && matches!(
+                    BUFFER.with_borrow_mut(|buffer| self.poll_read(cx, buffer)),
+                    Poll::Ready(Ok(()))
+                )
+                && self.wire.rest.len() < super::exchange::TEXT_MAX
+            {}
+            Poll::Ready(())
+        })
+        .await;
+        self.next() == Next::Request && self.reject_batch(&Refusal::cancelled())
+    }
+
+    /// Answers the next query or batch with an error, outside a transaction. Returns `false` if it is incomplete.
+    pub(super) fn reject_batch(&mut self, error: &Refusal) -> bool {
+        let Some(end) = batch(&self.wire.rest) else { return false };
+        self.wire.rest.drain(..end);
+        self.to_client.bytes.extend(error.encode_error());
+        self.to_client.bytes.extend(message(backend::READY_FOR_QUERY, b"I"));
+        true
+    }
+
+    /// Obtains a connection, and serves the client on it until it is released.
+    async fn use_server(&mut self, port: &Port) -> Result<(), Failure> {
+        let obtained = match self.standby(port).await {
+            Some((server, seat)) => Some((server, Some(seat))),
+            None => self.primary(port).await?.map(|server| (server, None)),
         };
-        if !reads {
+        match obtained {
+            Some((server, seat)) => Attachment::new(self, port, server, seat).run().await,
+            None => Ok(()),
+        }
+    }
+
+    /// Waits for a connection to the primary. `None` if the client cancels its request.
+    async fn primary(&mut self, port: &Port) -> Result<Option<Box<Server>>, Failure> {
+        loop {
+            let Self { connector, wire, open, to_client, .. } = self;
+            open.control.note.waits(true);
+            let orders = poll_fn(|cx| match open.control.take(cx) & !order::LOOK {
+                0 => Poll::Pending,
+                orders => Poll::Ready(orders),
+            });
+            let disconnects = async {
+                poll_fn(|cx| {
+                    // The replies to its earlier requests do not wait for the next one.
+                    let _ = to_client.flush(&mut wire.stream, cx);
+                    BUFFER.with_borrow_mut(|buffer| {
+                        while wire.rest.len() < READ_AHEAD {
+                            let Ok(count) = ready!(read(&mut wire.stream, cx, buffer)) else {
+                                return Poll::Ready(());
+                            };
+                            wire.rest.extend_from_slice(&buffer[..count]);
+                        }
+                        Poll::Pending
+                    })
+                })
+                .await;
+                sleep(LEAVE_GRACE).await;
+            };
+            let obtained = tokio::select! {
+                biased;
+                server = connector.primary(port) => Ok(server),
+                orders = orders => Err(orders),
+                () = disconnects => Ok(Err(Failure::Gone)),
+            };
+            open.control.note.waits(false);
+            match obtained {
+                Ok(server) => return server.map(Some),
+                Err(orders) if self.obey_while_waiting(orders).await? => return Ok(None),
+                Err(_) => {}
+            }
+        }
+    }
+
+    /// Whether the client has chosen standbys for everything, by its port or by `quorate.route`.
+    pub(super) fn has_chosen_standby(&self, port: &Port) -> bool {
+        match self.session.custom_setting("quorate.route") {
+            Some(b"standby") => true,
+            Some(b"primary") => false,
+            _ => port.only_reads(),
+        }
+    }
+
+    /// Where the next batch can run. `in_transaction` if a read-only transaction is open that can still move.
+    pub(super) fn route(&self, port: &Port, in_transaction: bool) -> Route {
+        let session = &self.session;
+        if port.sharing.as_ref().is_none_or(|sharing| sharing.spread == Spread::Nothing)
+            || self.needs_primary
+            || self.standby_failures >= STANDBY_FAILURES_MAX
+            || !session.channels.is_empty()
+            || session.isolation == Isolation::Serializable
+            || session.custom_setting("quorate.route") == Some(b"primary")
+        {
+            return Route::Primary;
+        }
+        if self.has_chosen_standby(port) {
+            return Route::Standby(Vec::new());
+        }
+        routing::route(&self.wire.rest, session, in_transaction, &self.connector.group)
+    }
+
+    /// Sends the next batch to the primary, because a standby has failed at it.
+    pub(super) fn note_standby_failure(&mut self) {
+        (self.needs_primary, self.standby_failures) =
+            (true, self.standby_failures.saturating_add(1));
+    }
+
+    /// Has the members' LSNs followed, for the choice of a standby.
+    pub(super) fn want_positions(&mut self, port: &Port) {
+        if self.sight.is_none() || self.wanted_positions.is_some_and(|at| at.elapsed() <= WANT) {
+            return;
+        }
+        self.wanted_positions = Some(Instant::now());
+        let Connector { pools, group, class, keys, .. } = &self.connector;
+        let (pools, group) = (Arc::downgrade(pools), Arc::downgrade(group));
+        // These connections must not keep a database from being dropped or paused either.
+        let may_connect = move || {
+            let both = pools.upgrade().zip(group.upgrade());
+            both.is_some_and(|(pools, group)| !group.is_deserted(WANT) && !pools.is_paused(&group))
+        };
+        port.place.positions.want(&class.start, keys, may_connect);
+    }
+
+    /// The standbys that have not replayed everything that the client has seen; `None` if none has.
+    pub(super) async fn lagging_standbys(&mut self, port: &Port) -> Option<Vec<String>> {
+        self.want_positions(port);
+        too_old(&port.place, self.sight.as_ref()?).await
+    }
+
+    /// A connection to a standby, if one can answer the next batch.
+    async fn standby(&mut self, port: &Port) -> Option<(Box<Server>, Seat)> {
+        if matches!(self.resume, Some(Resume::Lost(_) | Resume::Failed))
+            || self.connector.pools.is_paused(&self.connector.group)
+            || self.route(port, self.resume.is_some()) == Route::Primary
+        {
             return None;
         }
-        let old = too_old(&port.place, self.sight.as_ref()?).await?;
-        let reader = port.place.reader(&port.place.now(), &old)?;
-        // The primary does it where no standby can.
-        if reader.epoch.is_some() {
-            return None;
-        }
-        let address = &reader.server.address;
-        if let Some(lease) = self.free(&sharing.pools, address, None).await {
-            return Some((lease, reader.seat));
-        }
-        let (start, keys) = (&self.start, &self.keys);
-        let wanted = Wanted { reach: &port.reach, address, epoch: None, start, keys };
-        // A standby that is silent is no reason to wait.
-        match timeout(STANDBY, sharing.pools.lease(wanted, Instant::now() + PAUSE)).await {
-            Ok(Ok(lease)) => Some((lease?, reader.seat)),
-            Err(_) => None,
-            Ok(Err(why)) => {
-                debug!(server = reader.server.name, %why, "the primary reads for a standby");
+        let lagging = self.lagging_standbys(port).await?;
+        let reader = port
+            .place
+            .reader(&port.place.now(), &lagging)
+            .filter(|reader| reader.epoch.is_none())?;
+        match self.connector.standby(port, &reader.server.address).await {
+            Ok(server) => Some((server?, reader.seat)),
+            Err(why) => {
+                debug!(server = reader.server.name, %why, "the primary answers for a standby");
+                if !matches!(why, Failure::Elsewhere(_)) {
+                    self.note_standby_failure();
+                }
                 None
             }
         }
     }
+}
 
-    /// A server at this address that nobody uses, where there is one.
-    async fn free(&mut self, pools: &Pools, address: &str, epoch: Option<u64>) -> Option<Lease> {
-        if let Some(pool) = self.pools.iter().find(|pool| pool.address == address) {
-            return pool.at_once(&self.start, epoch).await;
-        }
-        if self.pools.len() >= POOLS_MAX {
-            self.pools.clear();
-        }
-        let pool = pools.pool(address, &self.start);
-        self.pools.push(pool.clone());
-        pool.at_once(&self.start, epoch).await
-    }
-
-    /// A server for what the client wants. `None` where it does not want that any more.
-    async fn lease(&mut self, port: &Port) -> Result<Option<Lease>, Failure> {
-        let Some(sharing) = &port.sharing else { return Err(Failure::Gone) };
-        let now = port.place.now();
-        if let Some(primary) = now.primary()
-            && let Some(lease) =
-                self.free(&sharing.pools, &primary.address, Some(now.cluster.epoch)).await
-        {
-            return Ok(Some(lease));
-        }
-        self.open.control.note.waits(true);
-        let waited = {
-            let Self { wire, start, keys, open, .. } = self;
-            let mut lead = std::pin::pin!(lead(wire, port, &sharing.pools, (start, keys)));
-            loop {
-                let ordered = poll_fn(|cx| match open.control.take(cx) {
-                    0 => Poll::Pending,
-                    orders => Poll::Ready(orders),
-                });
-                tokio::select! {
-                    lease = &mut lead => break Ok(lease),
-                    // Of the cluster it hears by itself.
-                    orders = ordered => if orders != order::LOOK { break Err(orders) },
-                }
-            }
-        };
-        self.open.control.note.waits(false);
-        let orders = match waited {
-            Ok(lease) => return lease.map(Some),
-            Err(orders) => orders,
-        };
-        if orders & order::END != 0 {
-            return Err(Refusal::ending().into());
-        }
-        // Whoever waits for a server can give that up.
-        self.open.control.cancelled();
-        if self.lost.is_none() {
-            self.answer(&Refusal::cancelled()).await?;
-        }
-        Ok(None)
-    }
-
-    /// Answers the first query, or the first batch, with an error, if all of it is there.
-    pub(super) async fn answer(&mut self, refusal: &Refusal) -> Result<(), Failure> {
-        if let Some(end) = batch(&self.wire.rest) {
-            self.wire.rest.drain(..end);
-            let said = [refusal.encode_error(), message(b'Z', b"I")].concat();
-            self.wire.send(&said).await.map_err(|_| Failure::Gone)?;
-        }
-        Ok(())
+/// The error for `client_idle_timeout_ms`, in the words of PostgreSQL's `idle_session_timeout`.
+pub(super) fn idle_timeout() -> Refusal {
+    let message = "terminating connection due to idle-session timeout".to_owned();
+    Refusal {
+        code: "57P05",
+        message,
+        hint: "The limit is client_idle_timeout_ms in [proxy].".to_owned(),
     }
 }

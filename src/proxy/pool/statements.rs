@@ -1,108 +1,309 @@
-//! Prepared statements of clients that share their servers.
+//! A client's prepared statements.
 //!
-//! A client names its statements as it likes, and the next server has not heard of them. So a server knows
-//! each by a name that follows from its text: whoever prepares the same text finds it there.
+//! Statements are never shared. Each Parse reaches a server under the client's own name, so it means what it would
+//! mean on a direct connection. After the client has moved, a statement is prepared again when it is first used, with
+//! its original parameter types and a check of its result columns. PostgreSQL does the same when it invalidates a plan.
 
-use std::fmt;
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
-use sha2::{Digest as _, Sha256};
-
+use super::parameters::Parameters;
 use crate::frames::message;
+use crate::protocol::frontend;
 use crate::reads::{self, Reads};
+use crate::sql::{self, Lexer, NAME_MAX, Token, split_cstring};
 use crate::touch::Effect;
 
-/// What the names on servers begin with.
-pub(crate) const PREFIX: &str = "quorate_proxy_";
+/// Constants that PostgreSQL replaces with the current time when it parses a statement.
+const RELATIVE_TIMES: [&str; 4] = ["now", "today", "tomorrow", "yesterday"];
 
-/// Which text it is.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Id([u8; 12]);
+static NEXT_ID: AtomicU64 = AtomicU64::new(1);
 
-impl fmt::Debug for Id {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.name())
-    }
+/// The part of a statement name that the server distinguishes.
+pub(super) fn significant(name: &[u8]) -> &[u8] {
+    &name[..name.len().min(NAME_MAX)]
 }
 
-impl Id {
-    /// Its name on servers.
-    pub(crate) fn name(self) -> String {
-        let digits = self.0.iter().map(|byte| format!("{byte:02x}"));
-        [PREFIX.to_owned()].into_iter().chain(digits).collect()
-    }
-
-    /// The one with this name on servers.
-    pub(crate) fn read(name: &str) -> Option<Self> {
-        let digits = name.strip_prefix(PREFIX)?;
-        let byte = |i: usize| u8::from_str_radix(digits.get(2 * i..2 * i + 2)?, 16).ok();
-        let bytes: Option<Vec<u8>> = (0..12).map(byte).collect();
-        Some(Self(bytes.filter(|_| digits.len() == 24)?.try_into().ok()?))
-    }
-}
-
-/// A statement that a client has prepared.
+/// The content of a Parse message.
 #[derive(Debug)]
-pub(crate) struct Statement {
-    pub(crate) id: Id,
-    /// Its name on servers; empty for one without a name.
-    pub(crate) name: Box<str>,
-    /// What follows the name where it is prepared: the text, and the types of parameters.
-    rest: Box<[u8]>,
-    /// What it may do beside reading and writing.
-    pub(crate) effect: Effect,
-    /// Whether a standby can carry it out.
-    pub(crate) reads: Reads,
+pub(super) struct Source {
+    /// The message body after the name: the text, and the declared parameter types.
+    body: Box<[u8]>,
+    pub(super) effect: Effect,
+    /// The statements that the text refers to.
+    pub(super) references: Vec<Reference>,
+    routing: OnceLock<(Reads, Vec<Box<[u8]>>)>,
+    constants: OnceLock<Constants>,
+}
+
+/// How the meaning of a statement depends on the moment at which it is parsed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Constants {
+    None,
+    /// It has string constants, which are read according to the session's settings.
+    Strings,
+    /// It has a constant such as `'now'`.
+    RelativeTime,
+}
+
+impl Source {
+    pub(super) fn new(body: &[u8]) -> Self {
+        let text = split_cstring(body).0;
+        let effect = Effect::of(text);
+        let references = references(text, effect);
+        Self {
+            body: body.into(),
+            effect,
+            references,
+            routing: OnceLock::new(),
+            constants: OnceLock::new(),
+        }
+    }
+
+    pub(super) fn is(&self, body: &[u8]) -> bool {
+        *self.body == *body
+    }
+
+    pub(super) fn text(&self) -> &[u8] {
+        split_cstring(&self.body).0
+    }
+
+    /// Whether a standby could run it, and the identifiers in it.
+    pub(super) fn routing(&self) -> &(Reads, Vec<Box<[u8]>>) {
+        self.routing.get_or_init(|| {
+            let mut names = Vec::new();
+            let reads = reads::classify(self.text(), &mut names);
+            (reads, names.into_iter().map(Into::into).collect())
+        })
+    }
+
+    fn constants(&self) -> Constants {
+        let of = |token: Token<'_>| {
+            let string = token.string()?;
+            let first = string.trim_ascii().split(|b| *b == b' ').next().unwrap_or_default();
+            let is_relative =
+                RELATIVE_TIMES.iter().any(|word| first.eq_ignore_ascii_case(word.as_bytes()));
+            Some(if is_relative { Constants::RelativeTime } else { Constants::Strings })
+        };
+        let all = || sql::readings(self.text()).flatten().filter_map(of).max();
+        *self.constants.get_or_init(|| all().unwrap_or(Constants::None))
+    }
+
+    /// Whether PostgreSQL insists that the result columns stay the same. It does not for utility statements.
+    fn has_fixed_result(&self) -> bool {
+        let first = Lexer::new(self.text(), false).next();
+        !first.is_some_and(|word| word.is_any(&["fetch", "execute", "call", "show", "explain"]))
+    }
+}
+
+/// A use of prepared statements in SQL text.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Reference {
+    /// The statement is executed or described.
+    Definition(Box<[u8]>),
+    /// Only the name has to be taken: it is deallocated, or prepared a second time.
+    Name(Box<[u8]>),
+    /// The text reads `pg_prepared_statements`.
+    All,
+}
+
+/// The prepared statements that a text refers to.
+pub(super) fn references(text: &[u8], effect: Effect) -> Vec<Reference> {
+    let mut found = Vec::new();
+    for lexer in effect.names_statements.then(|| sql::readings(text)).into_iter().flatten() {
+        let mut previous: Option<Token<'_>> = None;
+        for token in lexer {
+            match (previous.replace(token), token.name()) {
+                (_, Some(name)) if *name == *b"pg_prepared_statements" => {
+                    found.push(Reference::All)
+                }
+                (Some(word), Some(name)) if word.is("execute") => {
+                    found.push(Reference::Definition(name.into()));
+                }
+                (Some(word), Some(name)) if word.is_any(&["deallocate", "prepare"]) => {
+                    found.push(Reference::Name(name.into()));
+                }
+                _ => {}
+            }
+        }
+    }
+    found
+}
+
+/// What the server said of a statement when it was first prepared.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Description {
+    /// The body of ParameterDescription, which has the layout of the types in Parse.
+    pub(super) parameter_types: Box<[u8]>,
+    /// See [`result_columns`]; empty for NoData.
+    pub(super) columns: Box<[u8]>,
+}
+
+/// The name, type and type modifier of each column in the body of a RowDescription.
+pub(super) fn result_columns(body: &[u8]) -> Box<[u8]> {
+    let (mut columns, mut rest) = (Vec::new(), body.get(2..).unwrap_or_default());
+    while !rest.is_empty() {
+        let (name, after) = split_cstring(rest);
+        let Some((field, after)) = after.split_first_chunk::<18>() else { break };
+        columns.extend([name, b"\0", &field[6..10], &field[12..16]].concat());
+        rest = after;
+    }
+    columns.into()
+}
+
+/// A statement that a server has accepted from a client.
+#[derive(Debug, Clone)]
+pub(super) struct Statement {
+    /// Distinguishes it from earlier statements of the same name.
+    pub(super) id: u64,
+    pub(super) source: Arc<Source>,
+    pub(super) description: Option<Description>,
+    /// The reported parameters at the time of its Parse.
+    parsed_under: Arc<Parameters>,
+    /// `prepare_time`, if it was prepared by SQL.
+    pub(super) prepare_time: Option<Vec<u8>>,
 }
 
 impl Statement {
-    /// By what follows the name in the message that prepares it.
-    pub(crate) fn new(rest: &[u8]) -> Self {
-        let digest = Sha256::digest(rest);
-        let mut id = [0; 12];
-        id.copy_from_slice(&digest[..12]);
-        let id = Id(id);
-        Self { id, name: id.name().into(), ..Self::unnamed(rest) }
+    pub(super) fn new(source: Arc<Source>, parsed_under: Arc<Parameters>) -> Self {
+        let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
+        Self { id, source, description: None, parsed_under, prepare_time: None }
     }
 
-    /// The same for one without a name, which no server has for long.
-    pub(crate) fn unnamed(rest: &[u8]) -> Self {
-        let (id, name, text) = (Id([0; 12]), Box::default(), text(rest));
-        Self { id, name, rest: rest.into(), effect: Effect::of(text), reads: reads::of(text) }
+    /// The Parse message that prepares it again.
+    pub(super) fn encode_parse(&self, name: &[u8]) -> Vec<u8> {
+        let (text, declared) = split_cstring(&self.source.body);
+        let types = self.description.as_ref().map_or(declared, |d| &d.parameter_types);
+        message(frontend::PARSE, &[name, b"\0", text, b"\0", types].concat())
     }
 
-    /// Whether it is prepared by this.
-    pub(crate) fn is(&self, rest: &[u8]) -> bool {
-        *self.rest == *rest
-    }
-
-    /// Its text.
-    pub(crate) fn text(&self) -> &[u8] {
-        text(&self.rest)
-    }
-
-    /// The message that prepares it under this name.
-    pub(crate) fn prepare(&self, name: &[u8]) -> Vec<u8> {
-        message(b'P', &[name, b"\0", &self.rest].concat())
+    /// Whether the client would misread rows with these columns.
+    pub(super) fn conflicts_with(&self, columns: &[u8]) -> bool {
+        self.description.as_ref().is_some_and(|d| *d.columns != *columns)
+            && self.source.has_fixed_result()
     }
 }
 
-fn text(rest: &[u8]) -> &[u8] {
-    rest.split(|b| *b == 0).next().unwrap_or_default()
+/// The statements of a client by name. The unnamed statement has the empty name.
+#[derive(Debug, Default)]
+pub(super) struct Statements {
+    by_name: BTreeMap<Box<[u8]>, Statement>,
+    /// The previous values of what has changed since [`Self::checkpoint`].
+    undo: Option<Vec<(Box<[u8]>, Option<Statement>)>>,
+}
+
+impl Statements {
+    pub(super) fn get(&self, name: &[u8]) -> Option<&Statement> {
+        self.by_name.get(name)
+    }
+
+    pub(super) fn get_mut(&mut self, name: &[u8]) -> Option<&mut Statement> {
+        self.by_name.get_mut(name)
+    }
+
+    /// The names of the named statements.
+    pub(super) fn names(&self) -> impl Iterator<Item = &[u8]> {
+        self.by_name.keys().map(|name| &**name).filter(|name| !name.is_empty())
+    }
+
+    /// Defines a statement, or with `None` removes it.
+    pub(super) fn set(&mut self, name: &[u8], statement: Option<Statement>) {
+        let previous = match statement {
+            Some(statement) => self.by_name.insert(name.into(), statement),
+            None => self.by_name.remove(name),
+        };
+        if let Some(undo) = &mut self.undo {
+            undo.push((name.into(), previous));
+        }
+    }
+
+    /// Starts recording changes, because the client's messages may be repeated on another server.
+    pub(super) fn checkpoint(&mut self) {
+        self.undo = Some(Vec::new());
+    }
+
+    /// Keeps the changes since the checkpoint.
+    pub(super) fn commit(&mut self) {
+        self.undo = None;
+    }
+
+    /// Reverts the changes since the checkpoint.
+    pub(super) fn rollback(&mut self) {
+        for (name, previous) in self.undo.take().into_iter().flatten().rev() {
+            self.set(&name, previous);
+        }
+    }
+
+    /// Whether a statement could mean something else if it were parsed again now.
+    pub(super) fn depend_on_parse_time(&self, current: &Arc<Parameters>) -> bool {
+        let differs = |(name, statement): (&Box<[u8]>, &Statement)| {
+            // An unnamed statement without a description was executed along with its Parse, and is used up.
+            let is_pending = !name.is_empty() || statement.description.is_some();
+            is_pending
+                && match statement.source.constants() {
+                    Constants::None => false,
+                    Constants::RelativeTime => true,
+                    Constants::Strings => {
+                        !Arc::ptr_eq(&statement.parsed_under, current)
+                            && !statement.parsed_under.read_constants_alike(current)
+                    }
+                }
+        };
+        self.by_name.iter().any(differs)
+    }
+}
+
+/// What a server connection has under one of its client's statement names.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Loaded {
+    /// The statement with this [`Statement::id`].
+    Statement(u64),
+    /// An empty statement that only occupies the name. Unlike the real one, it can always be prepared.
+    Placeholder,
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn statement(text: &str, parameters: &Arc<Parameters>) -> Option<Statement> {
+        let source = Source::new(format!("{text}\0\0\0").as_bytes());
+        Some(Statement::new(Arc::new(source), parameters.clone()))
+    }
+
     #[test]
-    fn a_text_has_one_name_on_all_servers() {
-        let [a, b] = [&b"SELECT 1\0\0\0"[..], b"SELECT 1\0\0\x01\0\0\0\x17"].map(Statement::new);
-        assert_ne!(a.id, b.id, "the types of parameters belong to it");
-        assert_eq!(a.id, Statement::new(b"SELECT 1\0\0\0").id);
-        assert_eq!(Id::read(&a.id.name()), Some(a.id));
-        assert_eq!(a.text(), b"SELECT 1");
-        for other in ["s1", PREFIX, "quorate_proxy_zz", &format!("{}00", a.id.name())] {
-            assert_eq!(Id::read(other), None, "{other}");
-        }
+    fn references_are_found_outside_strings_and_comments() {
+        let text = b"EXPLAIN EXECUTE A(1); /* execute b */ DEALLOCATE \"C\"; SELECT 'execute d'";
+        let expected = [Reference::Definition(b"a"[..].into()), Reference::Name(b"C"[..].into())];
+        assert_eq!(references(text, Effect::of(text)), expected);
+    }
+
+    #[test]
+    fn only_constants_tie_a_statement_to_its_settings() {
+        let (before, mut after) = (Arc::new(Parameters::default()), Parameters::default());
+        after.set("TimeZone", b"Asia/Tokyo");
+        let (after, mut statements) = (Arc::new(after), Statements::default());
+        statements.set(b"a", statement("SELECT $1::timestamptz", &before));
+        assert!(!statements.depend_on_parse_time(&after));
+        statements.set(b"a", statement("SELECT timestamptz '2026-01-01'", &before));
+        assert!(
+            statements.depend_on_parse_time(&after) && !statements.depend_on_parse_time(&before)
+        );
+        statements.set(b"a", statement("SELECT 'Now'::timestamp", &before));
+        assert!(statements.depend_on_parse_time(&before));
+    }
+
+    #[test]
+    fn changes_since_a_checkpoint_can_be_reverted() {
+        let (parameters, mut statements) = (Arc::default(), Statements::default());
+        statements.set(b"a", statement("SELECT 1", &parameters));
+        statements.checkpoint();
+        statements.set(b"a", None);
+        statements.set(b"a", statement("SELECT 2", &parameters));
+        statements.set(b"b", statement("SELECT 3", &parameters));
+        statements.rollback();
+        assert!(statements.names().eq([b"a"]));
+        assert_eq!(statements.get(b"a").map(|s| s.source.text()), Some(&b"SELECT 1"[..]));
     }
 }

@@ -1,47 +1,55 @@
-//! What a client of a shared server says and hears, without the sockets: see [`crate::trial`].
+//! A pooled client's exchange with its server, without the sockets: see [`crate::trial`].
 
-use std::collections::BTreeSet;
+use super::exchange::{Exchange, Stop};
+use super::session_state::{BackendState, SessionState};
+pub(crate) use super::startup::Startup;
+use crate::frames;
 
-use super::answers::Answers;
-use super::speech::{Listener, Speech};
-use super::statements::Id;
-pub(crate) use super::whose::Whose;
-use crate::talk::Talk;
-use crate::touch::Trace;
-
-/// A server that was spoken to.
-pub(crate) struct Asked {
-    /// What it was sent.
-    pub(crate) out: Vec<u8>,
-    answers: Answers,
-    known: BTreeSet<Id>,
-}
-
-/// Has a client say this; `None` where it does not keep to the protocol, or says the half of something.
-pub(crate) fn says(said: &[u8], piece: usize) -> Option<Asked> {
-    let (mut speech, mut talk, mut trace) = (Speech::default(), Talk::default(), Trace::default());
-    let mut asked = Asked { out: Vec::new(), answers: Answers::default(), known: BTreeSet::new() };
-    let mut rest = Vec::new();
-    for piece in said.chunks(piece) {
-        rest.extend_from_slice(piece);
-        let Asked { out, answers, known } = &mut asked;
-        let mut to = Listener { known, answers, talk: &mut talk, trace: &mut trace, out };
-        let heard = speech.say(&rest, &mut to, false).ok()?;
-        rest.drain(..heard);
+/// What a client receives for `input`, which both sides deliver in pieces of the given size. `connect` makes a server.
+/// With `moves`, the client gets another server after each batch. `None` if the input breaks the protocol.
+pub(crate) fn exchange<S: FnMut(&[u8]) -> Vec<u8>>(
+    mut input: &[u8],
+    piece: usize,
+    moves: bool,
+    connect: impl Fn() -> S,
+) -> Option<Vec<u8>> {
+    let (mut session, mut backend, mut exchange) =
+        (SessionState::default(), BackendState::default(), Exchange::default());
+    let (mut server, mut received) = (connect(), Vec::new());
+    let (mut requests, mut sent, mut replies) = (Vec::new(), Vec::new(), Vec::new());
+    loop {
+        let (consumed, stop) =
+            exchange.send(&requests, (&mut session, &mut backend), moves, &mut sent).ok()?;
+        requests.drain(..consumed);
+        let mut answers = Vec::new();
+        while let Some((_, length)) =
+            frames::head(&sent).expect("messages").filter(|(_, length)| *length <= sent.len())
+        {
+            answers.extend(server(&sent.drain(..length).collect::<Vec<_>>()));
+        }
+        assert!(
+            stop != Stop::NeedsReplies || !answers.is_empty(),
+            "it waits for replies that never come"
+        );
+        for part in answers.chunks(piece) {
+            replies.extend_from_slice(part);
+            let states = (&mut session, &mut backend);
+            let consumed = exchange.receive(&replies, states, (&[], |_, _| ()), &mut received);
+            replies.drain(..consumed.expect("replies that match the requests"));
+        }
+        assert!(replies.is_empty(), "half a reply is left");
+        // A placeholder may have been deallocated, which only an inspection would show.
+        if moves && exchange.is_settled() && !session.trace.is_touched {
+            (server, backend, exchange) = (connect(), BackendState::default(), Exchange::default());
+        }
+        match stop {
+            Stop::NeedsReplies => {}
+            Stop::NeedsInput if !input.is_empty() => {
+                let (part, rest) = input.split_at(piece.min(input.len()));
+                requests.extend_from_slice(part);
+                input = rest;
+            }
+            Stop::NeedsInput | Stop::Terminate => return Some(received),
+        }
     }
-    (rest.is_empty() && speech.is_between()).then_some(asked)
-}
-
-/// What the client hears of the answers.
-pub(crate) fn hears(asked: Asked, serve: fn(&[u8]) -> Vec<u8>, piece: usize) -> Vec<u8> {
-    let Asked { out, mut answers, mut known } = asked;
-    let (mut heard, mut rest) = (Vec::new(), Vec::new());
-    for piece in serve(&out).chunks(piece) {
-        rest.extend_from_slice(piece);
-        let passed = answers.pass(&mut rest, &mut known, |_, _| true).expect("messages");
-        heard.extend_from_slice(&rest[..passed.client]);
-        rest.drain(..passed.rest);
-    }
-    assert!(rest.is_empty() && answers.is_between(), "half an answer stays");
-    heard
 }

@@ -68,7 +68,9 @@ async fn many_clients_share_few_servers() {
 #[tokio::test(flavor = "multi_thread")]
 async fn what_cannot_come_along_keeps_its_server() {
     let a = Postgres::primary();
-    let (_way, port) = shares(&a, |settings| settings.wait = Duration::from_secs(2));
+    let (_way, port) = shares(&a, |settings| {
+        (settings.wait, settings.pool.pinned_max) = (Duration::from_secs(2), 0);
+    });
     let (one, two, third) = (enter(port).await, enter(port).await, enter(port).await);
     one.batch_execute("CREATE TEMP TABLE mine (n int)").await.expect("a table");
     two.batch_execute("SELECT pg_advisory_lock(7)").await.expect("a lock");

@@ -1,31 +1,29 @@
-//! Which clients can share their servers: those whose servers would begin with the same.
+//! Splits a client's startup message into what its server connections start with, and what is its own.
 
 use std::sync::Arc;
 
 use crate::frames::message;
 use crate::opening::{Replication, Start};
-use crate::state::State;
+use crate::protocol::backend;
 
-/// The version of the protocol that the proxy speaks with servers that are shared.
+/// The protocol version of pooled connections.
 const VERSION: u32 = 3 << 16;
-/// The newest one that it speaks with their clients. It differs by longer keys for cancelling, and those are its own.
+/// The newest version for clients. It differs only in longer cancel keys, which the proxy issues itself.
 const NEWEST: u32 = VERSION | 2;
 
-/// What the server of such a client begins with.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Whose {
-    /// The first packet for the server, without the name of the application.
+pub(crate) struct Startup {
+    /// The startup message for servers, without `application_name`.
     pub(crate) start: Arc<Start>,
-    /// What the client has from the beginning.
-    pub(crate) state: State,
-    /// What the client hears first, where it wants more of the protocol than there is.
+    /// The client's `application_name`.
+    pub(crate) application: Option<Vec<u8>>,
+    /// NegotiateProtocolVersion, if the client has asked for more than there is.
     pub(crate) version: Vec<u8>,
-    /// How long the secret is by which it cancels a query.
+    /// Length of the secret in its cancel key.
     pub(crate) secret_bytes: usize,
 }
 
-impl Whose {
-    /// By the first packet of a client.
+impl Startup {
     pub(crate) fn of(start: &Start) -> Self {
         let body = start.raw.get(4..).unwrap_or_default();
         let (version, rest) = body.split_first_chunk::<4>().unwrap_or((&[0, 3, 0, 0], &[]));
@@ -34,12 +32,12 @@ impl Whose {
         for pair in texts.chunks_exact(2).filter(|pair| !pair[0].is_empty()) {
             let (name, value) = (pair[0], pair[1]);
             match name {
-                b"application_name" => application = Some(String::from_utf8_lossy(value).into()),
+                b"application_name" => application = Some(value.to_vec()),
                 name if name.starts_with(b"_pq_.") => options.push(name),
                 _ => pairs.push((name, value)),
             }
         }
-        // In any order it is the same.
+        // The order of the parameters must not keep clients apart.
         pairs.sort_unstable();
         let pairs = pairs.into_iter().flat_map(|(name, value)| [name, b"\0", value, b"\0"]);
         let body =
@@ -51,7 +49,7 @@ impl Whose {
         let version = if wants_more { negotiate(spoken, &options) } else { Vec::new() };
         let secret_bytes = if spoken == NEWEST { 32 } else { 4 };
         let start = Start { raw, replication: Replication::No, ..start.clone() };
-        Self { start: Arc::new(start), state: State::named(application), version, secret_bytes }
+        Self { start: Arc::new(start), application, version, secret_bytes }
     }
 }
 
@@ -59,7 +57,10 @@ impl Whose {
 fn negotiate(spoken: u32, options: &[&[u8]]) -> Vec<u8> {
     let count = (options.len() as u32).to_be_bytes();
     let names = options.iter().flat_map(|name| [name, &b"\0"[..]]).collect::<Vec<_>>().concat();
-    message(b'v', &[&spoken.to_be_bytes()[..], &count, &names].concat())
+    message(
+        backend::NEGOTIATE_PROTOCOL_VERSION,
+        &[&spoken.to_be_bytes()[..], &count, &names].concat(),
+    )
 }
 
 #[cfg(test)]
@@ -67,30 +68,30 @@ mod tests {
     use super::*;
     use crate::opening::{Opening, packet, read};
 
-    fn whose(minor: u8, parameters: &[(&str, &str)]) -> Whose {
+    fn startup(minor: u8, parameters: &[(&str, &str)]) -> Startup {
         let mut packet = packet(parameters);
         packet[7] = minor;
         match read(&packet) {
-            Ok(Opening::Start(start)) => Whose::of(&start),
+            Ok(Opening::Start(start)) => Startup::of(&start),
             other => panic!("{other:?}"),
         }
     }
 
     #[test]
     fn the_name_of_an_application_keeps_nobody_apart() {
-        let one = whose(0, &[("user", "app"), ("database", "x"), ("application_name", "one")]);
-        let two = whose(0, &[("database", "x"), ("application_name", "two"), ("user", "app")]);
+        let one = startup(0, &[("user", "app"), ("database", "x"), ("application_name", "one")]);
+        let two = startup(0, &[("database", "x"), ("application_name", "two"), ("user", "app")]);
         assert_eq!(one.start, two.start);
-        assert_eq!(two.state.setting("application_name"), Some("two"));
+        assert_eq!(two.application.as_deref(), Some(&b"two"[..]));
         assert!(matches!(read(&one.start.raw), Ok(Opening::Start(_))));
         assert!(one.version.is_empty());
-        assert_ne!(one.start, whose(0, &[("user", "app"), ("database", "y")]).start);
+        assert_ne!(one.start, startup(0, &[("user", "app"), ("database", "y")]).start);
     }
 
     #[test]
     fn a_newer_protocol_is_declined_in_its_own_words() {
-        let newer = whose(3, &[("user", "app"), ("_pq_.more", "1")]);
+        let newer = startup(3, &[("user", "app"), ("_pq_.more", "1")]);
         assert_eq!(newer.version, message(b'v', b"\0\x03\0\x02\0\0\0\x01_pq_.more\0"));
-        assert_eq!(newer.start, whose(0, &[("user", "app")]).start);
+        assert_eq!(newer.start, startup(0, &[("user", "app")]).start);
     }
 }

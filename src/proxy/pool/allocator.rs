@@ -1,0 +1,540 @@
+//! Decides which client gets which server connection, within the limits.
+//!
+//! A client that needs a connection gets, in this order: a free one of its class, room for a new one, or the
+//! connection of the client that has been idle longest. Waiting clients are served in the order of their arrival. The
+//! lock is only taken when a connection changes hands, never for a client that still has its own.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::thread::{self, ThreadId};
+use std::time::Duration;
+
+use tokio::sync::{Notify, oneshot, watch};
+use tokio::time::{Instant, sleep};
+
+use super::admin::Counters;
+use super::group::{Group, Membership};
+use super::limits::{Limits, SharedLimit};
+use super::server::{Class, Server};
+use super::slot::{Slot, Status, Usage};
+use crate::opening::Start;
+use crate::sessions::lock;
+use crate::settings::{PoolSettings, Settings};
+
+/// Interval at which free connections are checked for expiry, while there are pools.
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
+/// Free connections are closed this long after the last client has left. `DROP DATABASE` waits 5 s for them.
+const DESERTED_TIMEOUT: Duration = Duration::from_secs(1);
+/// An empty pool is listed, with its counters, for this long.
+const FORGET_TIMEOUT: Duration = Duration::from_secs(300);
+/// Time slices are suspended while a client has waited this long.
+const URGENT_WAIT: Duration = Duration::from_millis(500);
+
+/// The connections of one group to one member.
+#[derive(Debug)]
+pub(super) struct Pool {
+    id: u64,
+    pub(super) group: Arc<Group>,
+    pub(super) address: Arc<str>,
+    pub(super) limits: Limits,
+    pub(super) counters: Counters,
+    /// A client waits for a connection of this pool to be released.
+    pub(super) is_wanted: AtomicBool,
+    /// A client has waited for [`URGENT_WAIT`].
+    pub(super) is_urgent: AtomicBool,
+}
+
+/// What a client asks for.
+#[derive(Debug, Clone)]
+pub(super) struct Request {
+    pub(super) class: Arc<Class>,
+    pub(super) epoch: Option<u64>,
+    /// The slot that the client has had last in this pool.
+    pub(super) previous: Option<u64>,
+    /// Whether a new connection could be opened. Otherwise the client waits for an existing one.
+    pub(super) can_open: bool,
+    /// Whether only a connection will do that nobody has used.
+    pub(super) needs_unused: bool,
+}
+
+impl Request {
+    fn accepts(&self, server: &Server) -> bool {
+        server.class == self.class
+            && server.epoch == self.epoch
+            && !(self.needs_unused && server.last_client.is_some())
+    }
+}
+
+/// What a client gets.
+#[derive(Debug)]
+pub(super) enum Grant {
+    Server(Box<Server>),
+    /// Room for a new connection.
+    Slot(Slot),
+}
+
+#[derive(Debug)]
+pub(super) struct Waiter {
+    id: u64,
+    pub(super) since: Instant,
+    request: Request,
+    thread: ThreadId,
+    reply: oneshot::Sender<Grant>,
+}
+
+#[derive(Debug)]
+pub(super) struct PoolState {
+    pub(super) pool: Arc<Pool>,
+    pub(super) slots: BTreeMap<u64, Arc<Status>>,
+    /// The most recently used comes last.
+    #[expect(clippy::vec_box, reason = "connections are large, and change hands in their boxes")]
+    pub(super) free: Vec<Box<Server>>,
+    pub(super) waiters: VecDeque<Waiter>,
+}
+
+impl PoolState {
+    fn count(&self, usage: Usage) -> usize {
+        self.slots.values().filter(|status| status.usage() == usage).count()
+    }
+
+    /// The number of connections that count against the pool size.
+    fn shared(&self) -> usize {
+        self.slots.len() - self.count(Usage::Pinned).min(self.pool.limits.pinned_max)
+    }
+
+    /// Removes a free connection that suits a waiter: its previous one, else one on its thread.
+    fn take_free(&mut self, waiter: usize) -> Option<Box<Server>> {
+        let Waiter { request, thread, .. } = &self.waiters[waiter];
+        let suitable = self.free.iter().enumerate().filter(|(_, server)| request.accepts(server));
+        let rank = |server: &Server| {
+            (Some(server.slot.status.id) == request.previous, server.home == *thread)
+        };
+        let (index, _) = suitable.max_by_key(|(_, server)| rank(server))?;
+        let server = self.free.remove(index);
+        server.slot.status.set(Usage::Active);
+        Some(server)
+    }
+}
+
+/// Work that must wait until the lock is released, because it may drop a slot.
+#[derive(Default)]
+pub(super) struct Deferred {
+    grants: Vec<(oneshot::Sender<Grant>, Grant)>,
+    #[expect(clippy::vec_box, reason = "connections are large, and change hands in their boxes")]
+    closes: Vec<Box<Server>>,
+}
+
+impl Deferred {
+    pub(super) fn close(&mut self, server: Box<Server>) {
+        server.slot.status.set(Usage::Releasing);
+        self.closes.push(server);
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Registry {
+    groups: BTreeMap<[String; 3], Arc<Group>>,
+    /// By cluster, user, database and address.
+    ids: BTreeMap<[String; 4], u64>,
+    pub(super) pools: BTreeMap<u64, PoolState>,
+    /// The pools that have waiters.
+    contended: BTreeSet<u64>,
+    /// The pools whose `is_wanted` is set.
+    wanted: Vec<Arc<Pool>>,
+}
+
+/// All pools of the proxy.
+#[derive(Debug)]
+pub(crate) struct Pools {
+    size: usize,
+    pub(super) settings: PoolSettings,
+    pub(super) registry: Mutex<Registry>,
+    /// The paused databases, with their clusters.
+    pub(super) paused: watch::Sender<BTreeSet<(String, String)>>,
+    next_id: AtomicU64,
+    first_group: Notify,
+}
+
+impl Pools {
+    pub(crate) fn new(settings: &Settings) -> Self {
+        Self {
+            size: settings.pool_size,
+            settings: settings.pool.clone(),
+            registry: Mutex::default(),
+            paused: watch::Sender::default(),
+            next_id: AtomicU64::new(1),
+            first_group: Notify::new(),
+        }
+    }
+
+    /// A number that is never returned again.
+    pub(super) fn next_id(&self) -> u64 {
+        self.next_id.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// Counts a client for the user and database of its startup message.
+    pub(super) fn join(&self, cluster: &str, start: &Start) -> Membership {
+        let key = [cluster.to_owned(), start.user.clone(), start.database()];
+        let mut registry = lock(&self.registry);
+        self.first_group.notify_one();
+        let group =
+            registry.groups.entry(key).or_insert_with_key(|key| Arc::new(Group::new(key.clone())));
+        Membership::new(group.clone())
+    }
+
+    /// A group's pool at a member. It exists for as long as the group has clients.
+    pub(super) fn pool(&self, group: &Arc<Group>, address: &str) -> Arc<Pool> {
+        let key = [&group.cluster, &group.user, &group.database, address].map(str::to_owned);
+        let mut registry = lock(&self.registry);
+        let id = *registry.ids.entry(key).or_insert_with(|| self.next_id());
+        let state = registry.pools.entry(id).or_insert_with(|| PoolState {
+            pool: Arc::new(Pool {
+                id,
+                group: group.clone(),
+                address: address.into(),
+                limits: Limits::new(self.size, &self.settings, group),
+                counters: Counters::default(),
+                is_wanted: AtomicBool::new(false),
+                is_urgent: AtomicBool::new(false),
+            }),
+            slots: BTreeMap::new(),
+            free: Vec::new(),
+            waiters: VecDeque::new(),
+        });
+        state.pool.clone()
+    }
+
+    pub(super) fn is_paused(&self, group: &Group) -> bool {
+        self.paused
+            .borrow()
+            .iter()
+            .any(|(cluster, name)| *cluster == group.cluster && *name == group.database)
+    }
+
+    /// Returns once a group's database is paused, or once it is not.
+    pub(super) async fn until_paused(&self, group: &Group, paused: bool) {
+        let key = (group.cluster.clone(), group.database.clone());
+        let _ = self.paused.subscribe().wait_for(|all| all.contains(&key) == paused).await;
+    }
+
+    /// Changes the registry, and then serves the clients that wait.
+    pub(super) fn update<T>(
+        self: &Arc<Self>,
+        change: impl FnOnce(&mut Registry, &mut Deferred) -> T,
+    ) -> T {
+        let mut deferred = Deferred::default();
+        let result = {
+            let mut registry = lock(&self.registry);
+            let result = change(&mut registry, &mut deferred);
+            self.dispatch(&mut registry, &mut deferred);
+            result
+        };
+        deferred.closes.into_iter().for_each(Server::close);
+        for (reply, grant) in deferred.grants {
+            if let Err(Grant::Server(server)) = reply.send(grant) {
+                self.release(server);
+            }
+        }
+        result
+    }
+
+    /// Waits for a connection, or for room to open one. Safe to cancel.
+    pub(super) async fn acquire(self: &Arc<Self>, pool: &Pool, request: Request) -> Option<Grant> {
+        let (reply, receiver) = oneshot::channel();
+        let (id, since) = (self.next_id(), Instant::now());
+        let mut waiting = Waiting { pools: self, pool, id, since, receiver: Some(receiver) };
+        self.update(|registry, _| {
+            let waiter = Waiter { id, since, request, thread: thread::current().id(), reply };
+            registry.pools.get_mut(&pool.id).map(|state| state.waiters.push_back(waiter))?;
+            Some(registry.contended.insert(pool.id))
+        });
+        let grant = waiting.receiver.as_mut()?.await.ok();
+        waiting.receiver = None;
+        grant
+    }
+
+    /// Room for a new connection, if the pool has fewer than it has clients and nobody waits.
+    pub(super) fn reserve(self: &Arc<Self>, pool: &Arc<Pool>) -> Option<Slot> {
+        let mut registry = lock(&self.registry);
+        let state = registry.pools.get(&pool.id)?;
+        if !state.waiters.is_empty()
+            || state.slots.len() >= pool.group.clients()
+            || registry.obstacle(pool).is_some()
+        {
+            return None;
+        }
+        Some(self.new_slot(registry.pools.get_mut(&pool.id)?))
+    }
+
+    fn new_slot(self: &Arc<Self>, state: &mut PoolState) -> Slot {
+        let status = Arc::new(Status::new(self.next_id()));
+        state.slots.insert(status.id, status.clone());
+        Slot { pools: self.clone(), pool: state.pool.clone(), status }
+    }
+
+    pub(super) fn remove_slot(self: &Arc<Self>, pool: &Pool, slot: u64) {
+        self.update(|registry, _| {
+            registry.pools.get_mut(&pool.id).and_then(|state| state.slots.remove(&slot))
+        });
+    }
+
+    /// Takes back a connection that is unused, or that an inspection has found fit for another client.
+    pub(super) fn release(self: &Arc<Self>, server: Box<Server>) {
+        self.update(|registry, deferred| {
+            let status = &server.slot.status;
+            status.client.store(0, Ordering::Relaxed);
+            status.set(Usage::Free);
+            let is_spent =
+                status.is_retired() || (server.is_tainted && server.last_client.is_some());
+            match registry.pools.get_mut(&server.slot.pool.id) {
+                Some(state) if !is_spent && state.shared() <= state.pool.limits.size => {
+                    state.free.push(server)
+                }
+                _ => deferred.close(server),
+            }
+        });
+    }
+
+    /// Records that a connection is pinned, or no longer is.
+    pub(super) fn set_pinned(self: &Arc<Self>, slot: &Slot, is_pinned: bool) {
+        self.update(|registry, _| {
+            slot.status.set(if is_pinned { Usage::Pinned } else { Usage::Active });
+            let state = registry.pools.get(&slot.pool.id);
+            if !is_pinned && state.is_some_and(|state| state.shared() > state.pool.limits.size) {
+                slot.status.retire();
+            }
+        });
+    }
+
+    /// Whether a pool has an open connection of this class that is not pinned.
+    pub(super) fn has_class(&self, pool: &Pool, class: &Arc<Class>) -> bool {
+        let registry = lock(&self.registry);
+        let mut slots =
+            registry.pools.get(&pool.id).into_iter().flat_map(|state| state.slots.values());
+        slots.any(|status| {
+            status.usage() != Usage::Pinned
+                && status.backend.get().is_some_and(|(_, own)| own == class)
+        })
+    }
+
+    /// Removes the free connection to a member that was used least recently, for the caller to close. With `pool`
+    /// itself preferred, since it counts against the same role and database.
+    pub(super) fn evict(&self, pool: &Pool) -> Option<Box<Server>> {
+        let mut registry = lock(&self.registry);
+        let candidates = registry
+            .pools
+            .values_mut()
+            .filter(|s| s.pool.address == pool.address && !s.free.is_empty());
+        let related =
+            |other: &Group| (other.user == pool.group.user, other.database == pool.group.database);
+        let server = candidates.max_by_key(|state| related(&state.pool.group))?.free.remove(0);
+        server.slot.status.set(Usage::Releasing);
+        Some(server)
+    }
+
+    /// The option whose limit keeps a pool from opening a connection, and its value.
+    pub(super) fn limit_reached(&self, pool: &Pool) -> (&'static str, usize) {
+        match lock(&self.registry).obstacle(pool) {
+            Some(Obstacle::Shared(limit)) => (limit.option, limit.max),
+            _ => ("pool_size", pool.limits.size),
+        }
+    }
+
+    /// Serves the waiters that can be served, and asks idle clients to release connections for the others.
+    fn dispatch(self: &Arc<Self>, registry: &mut Registry, deferred: &mut Deferred) {
+        for pool in registry.wanted.drain(..) {
+            pool.is_wanted.store(false, Ordering::SeqCst);
+            pool.is_urgent.store(false, Ordering::Relaxed);
+        }
+        let first_waiter = |id: &u64| {
+            let state = registry.pools.get(id)?;
+            Some((state.waiters.front()?.id, state.pool.clone()))
+        };
+        let mut order: Vec<_> = registry.contended.iter().filter_map(first_waiter).collect();
+        order.sort_unstable_by_key(|(waiter, _)| *waiter);
+        registry.contended.clear();
+        for (_, pool) in order {
+            let is_paused = self.is_paused(&pool.group);
+            if !is_paused {
+                self.grant(registry, &pool, deferred);
+            }
+            if registry.pools.get(&pool.id).is_some_and(|state| !state.waiters.is_empty()) {
+                registry.contended.insert(pool.id);
+                if !is_paused {
+                    registry.reclaim(&pool, deferred);
+                }
+            }
+        }
+    }
+
+    fn grant(self: &Arc<Self>, registry: &mut Registry, pool: &Pool, deferred: &mut Deferred) {
+        let mut index = 0;
+        let mut has_room = registry.obstacle(pool).is_none();
+        while let Some(state) =
+            registry.pools.get_mut(&pool.id).filter(|state| index < state.waiters.len())
+        {
+            let can_open = state.waiters[index].request.can_open;
+            let grant = match state.take_free(index) {
+                Some(server) => Grant::Server(server),
+                None if has_room && can_open => Grant::Slot(self.new_slot(state)),
+                // A free connection of another class is closed for this waiter, and not given to a later one.
+                None if can_open || (!has_room && state.free.is_empty()) => return,
+                None => {
+                    index += 1;
+                    continue;
+                }
+            };
+            deferred.grants.extend(state.waiters.remove(index).map(|waiter| (waiter.reply, grant)));
+            has_room = has_room && registry.obstacle(pool).is_none();
+        }
+    }
+
+    /// Closes free connections that have expired, for as long as the proxy runs.
+    pub(crate) async fn keep(self: Arc<Self>) {
+        loop {
+            if lock(&self.registry).groups.is_empty() {
+                self.first_group.notified().await;
+            }
+            sleep(MAINTENANCE_INTERVAL).await;
+            self.update(|registry, deferred| {
+                for state in registry.pools.values_mut() {
+                    let is_deserted = state.pool.group.is_deserted(DESERTED_TIMEOUT);
+                    let expired = state
+                        .free
+                        .extract_if(.., |server| is_deserted || self.has_expired(server, true));
+                    expired.for_each(|server| deferred.close(server));
+                }
+                registry.forget_unused();
+            });
+        }
+    }
+
+    /// Whether a connection is to be closed. It is kept while it could not be replaced.
+    pub(super) fn has_expired(&self, server: &Server, is_idle: bool) -> bool {
+        let status = &server.slot.status;
+        (is_idle && status.idle_since().elapsed() >= self.settings.server_idle_timeout
+            || status.created.elapsed() >= self.settings.server_lifetime)
+            && !server.keys.are_outdated()
+    }
+}
+
+/// What keeps a pool from opening another connection.
+enum Obstacle<'a> {
+    PoolSize,
+    Shared(&'a SharedLimit),
+}
+
+impl Registry {
+    /// The pools that count against a limit of `pool`.
+    fn covered<'a>(
+        &'a self,
+        pool: &'a Pool,
+        limit: &'a SharedLimit,
+    ) -> impl Iterator<Item = &'a PoolState> {
+        self.pools
+            .values()
+            .filter(|state| state.pool.address == pool.address && limit.covers(&state.pool.group))
+    }
+
+    fn obstacle<'a>(&self, pool: &'a Pool) -> Option<Obstacle<'a>> {
+        if self.pools.get(&pool.id).is_none_or(|state| state.shared() >= pool.limits.size) {
+            return Some(Obstacle::PoolSize);
+        }
+        let is_reached = |limit: &&SharedLimit| {
+            self.covered(pool, limit).map(|state| state.slots.len()).sum::<usize>() >= limit.max
+        };
+        pool.limits.shared.iter().find(is_reached).map(Obstacle::Shared)
+    }
+
+    /// Has as many connections released or closed as the waiters of a pool need.
+    fn reclaim(&mut self, pool: &Pool, deferred: &mut Deferred) {
+        let scope: Vec<u64> = match self.obstacle(pool) {
+            Some(Obstacle::Shared(limit)) => {
+                self.covered(pool, limit).map(|state| state.pool.id).collect()
+            }
+            _ => vec![pool.id],
+        };
+        let Some(waiters) = self.pools.get(&pool.id).map(|state| &state.waiters) else { return };
+        let is_urgent = waiters.front().is_some_and(|waiter| waiter.since.elapsed() >= URGENT_WAIT);
+        let (mut releasing, mut unused) = (0, Vec::new());
+        for state in scope.iter().filter_map(|id| self.pools.get(id)) {
+            // The flag is set before the slots are read, and a client becomes idle before it reads the flag. So one
+            // of the two sees the other.
+            state.pool.is_wanted.store(true, Ordering::SeqCst);
+            state.pool.is_urgent.fetch_or(is_urgent, Ordering::Relaxed);
+            self.wanted.push(state.pool.clone());
+            for status in state.slots.values() {
+                match status.usage() {
+                    Usage::Releasing => releasing += 1,
+                    usage @ (Usage::Idle | Usage::Free) => {
+                        unused.push((usage, state.pool.id, status.clone()))
+                    }
+                    Usage::Active | Usage::Pinned => {}
+                }
+            }
+        }
+        unused.sort_by_key(|(usage, _, status)| (*usage != Usage::Free, status.idle_since()));
+        let mut to_close = Vec::new();
+        for Waiter { request, .. } in waiters.iter().skip(releasing) {
+            let helps = |(usage, id, status): &(Usage, u64, Arc<Status>)| {
+                let is_same = *id == pool.id
+                    && status.backend.get().is_some_and(|(_, own)| *own == request.class);
+                request.can_open || (is_same && *usage == Usage::Idle)
+            };
+            while let Some(index) = unused.iter().position(helps) {
+                let (usage, id, status) = unused.remove(index);
+                if usage == Usage::Free {
+                    to_close.push((id, status.id));
+                }
+                if usage == Usage::Free || status.request_release() {
+                    break;
+                }
+            }
+            if unused.is_empty() {
+                break;
+            }
+        }
+        for (id, slot) in to_close {
+            let free = self.pools.get_mut(&id).into_iter().map(|state| &mut state.free);
+            let closed = free
+                .flat_map(|free| free.extract_if(.., move |server| server.slot.status.id == slot));
+            closed.for_each(|server| deferred.close(server));
+        }
+    }
+
+    fn forget_unused(&mut self) {
+        self.pools.retain(|_, state| {
+            // Logins that have failed must not leave anything behind, whatever names they have used.
+            let timeout =
+                if state.pool.counters.has_connected() { FORGET_TIMEOUT } else { Duration::ZERO };
+            !state.slots.is_empty() || !state.pool.group.is_deserted(timeout)
+        });
+        self.ids.retain(|_, id| self.pools.contains_key(id));
+        self.groups.retain(|_, group| Arc::strong_count(group) > 1);
+    }
+}
+
+/// Takes a waiter out of the queue when it gives up, and passes on a connection that it was granted too late.
+struct Waiting<'a> {
+    pools: &'a Arc<Pools>,
+    pool: &'a Pool,
+    id: u64,
+    since: Instant,
+    receiver: Option<oneshot::Receiver<Grant>>,
+}
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        self.pool.counters.count_wait(self.since.elapsed());
+        let Some(mut receiver) = self.receiver.take() else { return };
+        receiver.close();
+        self.pools.update(|registry, _| {
+            let waiters = &mut registry.pools.get_mut(&self.pool.id)?.waiters;
+            waiters.remove(waiters.iter().position(|waiter| waiter.id == self.id)?)
+        });
+        if let Ok(Grant::Server(server)) = receiver.try_recv() {
+            self.pools.release(server);
+        }
+    }
+}

@@ -1,0 +1,417 @@
+//! A pooled client while it is attached to a server connection.
+//!
+//! ```text
+//!   forward    passes messages both ways, until something needs attention
+//!   boundary   what happens between transactions: inspection, routing, release
+//!   failure    the server is lost, or cannot take the client's state
+//!   leave      the client is gone
+//! ```
+
+mod boundary;
+mod failure;
+mod forward;
+mod leave;
+
+use std::pin::Pin;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use tokio::time::{Instant, Sleep, sleep_until};
+
+use super::client::{Client, Next, Resume, idle_timeout};
+use super::exchange::{Exchange, IDLE};
+use super::reset::{self, Previous};
+use super::routing::Route;
+use super::server::Server;
+use super::session_state::Mobility;
+use crate::flow::Backlog;
+use crate::frames::batch;
+use crate::login::Failure;
+use crate::place::Seat;
+use crate::refusal::Refusal;
+use crate::session::Port;
+use crate::sessions::order;
+
+use forward::Event;
+
+/// A session is inspected at most this long after it was used, so that it can continue after a failover.
+const INSPECTION_DELAY: Duration = Duration::from_secs(1);
+/// Maximum size of a batch that is kept for being repeated on another connection.
+const REPLAY_MAX: usize = 256 * 1024;
+
+/// How an attachment ends.
+#[derive(Debug)]
+enum End {
+    /// The client goes on without the connection, which an inspection has cleared for others.
+    Release,
+    /// The client goes on without the connection, which is unusable.
+    Discard,
+    /// The session ends.
+    Session(Failure),
+}
+
+impl From<Refusal> for End {
+    fn from(refusal: Refusal) -> Self {
+        Self::Session(refusal.into())
+    }
+}
+
+/// Where the client is in its work.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    /// Between two transactions.
+    Idle,
+    /// Between two batches of a transaction.
+    InTransaction,
+    /// Its next batch has been routed here, and is about to be sent.
+    Cleared,
+    /// A batch is unfinished or unanswered.
+    Busy,
+}
+
+pub(super) struct Attachment<'a> {
+    client: &'a mut Client,
+    port: &'a Port,
+    server: Box<Server>,
+    /// Counts the client as load on a standby.
+    _seat: Option<Seat>,
+    exchange: Exchange,
+    to_server: Backlog,
+    phase: Phase,
+    /// The client's input has to be looked at again.
+    has_input: bool,
+    /// The client's next message waits for something else than more input.
+    is_blocked: bool,
+    /// The server's buffer has replies that have not been looked at.
+    has_replies: bool,
+    /// What the client has sent of the current batch, for as long as it could be repeated elsewhere.
+    replay: Option<Vec<u8>>,
+    /// The primary is about to stop or is cut off, so no transaction begins.
+    is_held: bool,
+    /// The open transaction is read-only on a standby, and can still move between two batches.
+    is_movable: bool,
+    /// The client has yet to learn that its transaction was lost with another primary.
+    is_lost: bool,
+    /// A cancel request has been sent for the current batch.
+    is_canceled: bool,
+    /// The connection is known to be unusable.
+    is_broken: bool,
+    /// Since when the session has been used without being inspected.
+    uninspected_since: Option<Instant>,
+    /// It is to be inspected at the next transaction boundary.
+    is_inspection_due: bool,
+    /// Until when it keeps the connection through short pauses while others wait.
+    slice_end: Instant,
+    /// Until when it keeps the connection through the current pause.
+    lingers_until: Option<Instant>,
+    /// When the client last did anything; only kept up to date for `idle_in_transaction_timeout`.
+    last_activity: Instant,
+    /// The client has disconnected. What it has sent may run until this time.
+    leaves_at: Option<Instant>,
+    /// Fires at the earliest of the times above, or before. It is moved back only when it has fired.
+    timer: Pin<Box<Sleep>>,
+    timer_deadline: Option<Instant>,
+    /// Transactions that the pool's counter does not include yet.
+    transactions: u64,
+}
+
+impl<'a> Attachment<'a> {
+    pub(super) fn new(
+        client: &'a mut Client,
+        port: &'a Port,
+        server: Box<Server>,
+        seat: Option<Seat>,
+    ) -> Self {
+        let now = Instant::now();
+        Self {
+            slice_end: now + client.connector.pools.settings.time_slice,
+            client,
+            port,
+            server,
+            _seat: seat,
+            exchange: Exchange::default(),
+            to_server: Backlog::default(),
+            phase: Phase::Idle,
+            has_input: true,
+            is_blocked: false,
+            has_replies: false,
+            replay: None,
+            is_held: false,
+            is_movable: false,
+            is_lost: false,
+            is_canceled: false,
+            is_broken: false,
+            uninspected_since: None,
+            is_inspection_due: false,
+            lingers_until: None,
+            last_activity: now,
+            leaves_at: None,
+            timer: Box::pin(sleep_until(now)),
+            timer_deadline: None,
+            transactions: 0,
+        }
+    }
+
+    /// Serves the client until it gives the connection up, or until its session ends.
+    pub(super) async fn run(mut self) -> Result<(), Failure> {
+        let mut result = self.attach().await;
+        let end = loop {
+            if let Err(end) = result {
+                break end;
+            }
+            result = match self.next_event().await {
+                Event::Orders(orders) => self.obey(orders).await,
+                Event::Timer => self.on_timer().await,
+                Event::TransactionEnd => self.finish_transaction().await,
+                Event::Release => self.release().await,
+                Event::Route => self.route().await,
+                Event::Interrupted(interruption) => Err(self.on_interruption(interruption).await),
+                Event::ServerLost => Err(self.on_server_lost(Vec::new()).await),
+                Event::End(failure) => Err(End::Session(failure)),
+            };
+            self.has_input = true;
+        };
+        let result = match end {
+            End::Release | End::Discard => Ok(()),
+            End::Session(_) => Err(Failure::Gone),
+        };
+        let is_reusable = match end {
+            End::Release => true,
+            End::Discard => self.terminate().await,
+            End::Session(failure) => self.end_session(failure).await,
+        };
+        let Self { client, server, transactions, .. } = self;
+        let note = &client.open.control.note;
+        note.backend(None);
+        note.open(false);
+        note.needs_primary(false);
+        client.guard.attach(None);
+        server.slot.pool.counters.count_transactions(transactions);
+        if is_reusable {
+            client.connector.pools.release(server);
+        }
+        result
+    }
+
+    /// Gives the backend the client's state. Where possible that travels together with the client's first batch.
+    async fn attach(&mut self) -> Result<(), End> {
+        self.mark_uninspected();
+        if self.is_held || self.is_over() {
+            return Err(End::Release);
+        }
+        let (client, server) = (&mut *self.client, &mut self.server);
+        let is_previous = client.connector.note_use(server);
+        let previous = match server.last_client.replace(client.id) {
+            None => Previous::Nobody,
+            Some(id) if id == client.id && is_previous => Previous::SameClient,
+            Some(_) => Previous::OtherClient,
+        };
+        if previous == Previous::OtherClient {
+            server.slot.pool.counters.count_handoff();
+        }
+        server.slot.status.client.store(client.open.key.pid, Ordering::Relaxed);
+        let pid = server.cancel_key.as_ref().map_or(0, |key| key.pid);
+        client.open.control.note.backend(Some((server.slot.pool.address.clone(), pid)));
+        client.guard.attach(server.epoch);
+        client.want_positions(self.port);
+        // The next inspection finds out what holds on this connection.
+        client.session.mobility = Mobility::Free;
+        server.backend.parameters_changed = true;
+        let handoff = reset::handoff(&client.session, &mut server.backend, previous);
+
+        let is_ready = client.next() == Next::Request
+            && client.resume.is_none()
+            && client.session.channels.is_empty()
+            && batch(&client.wire.rest).is_some_and(|end| end <= REPLAY_MAX);
+        let is_routed = server.epoch.is_some()
+            || matches!(client.route(self.port, false), Route::Standby(unchecked) if unchecked.is_empty());
+        if is_ready && is_routed {
+            self.exchange.resetting = handoff.commands;
+            self.to_server = Backlog::of(handoff.messages);
+            self.clear_batch(true);
+            return Ok(());
+        }
+        if handoff.commands > 0 {
+            self.reset_now(handoff).await?;
+        }
+        (self.client.reset_failures, self.client.connector.needs_unused) = (0, false);
+        let resume = self.client.resume;
+        if let Some(resume) = resume {
+            self.resume_transaction(resume).await?;
+        }
+        match self.client.next() {
+            _ if matches!(resume, Some(Resume::Lost(_))) => {}
+            Next::Request if self.server.epoch.is_none() => return self.check_names().await,
+            Next::Request => self.clear_batch(false),
+            Next::Incomplete | Next::Terminate => {}
+        }
+        // A session that listens must not be asked for the connection.
+        self.is_inspection_due |= !self.client.session.channels.is_empty();
+        match self.phase {
+            Phase::Idle => self.finish_transaction().await,
+            _ => Ok(()),
+        }
+    }
+
+    /// Lets the next batch pass. With `may_repeat` it is kept until the client gets a reply.
+    fn clear_batch(&mut self, may_repeat: bool) {
+        self.client.open.control.note.open(true);
+        if self.phase == Phase::Idle {
+            self.is_movable =
+                self.server.epoch.is_none() && !self.client.has_chosen_standby(self.port);
+        }
+        (self.phase, self.is_canceled, self.exchange.has_executed) = (Phase::Cleared, false, false);
+        self.client.needs_primary &= self.server.epoch.is_none();
+        if may_repeat {
+            self.replay = Some(Vec::new());
+            self.client.session.statements.checkpoint();
+        }
+    }
+
+    /// Records that the session is being used, so that a switchover waits until it has been inspected.
+    fn mark_uninspected(&mut self) {
+        let now = Instant::now();
+        self.uninspected_since = Some(now);
+        self.arm(now + INSPECTION_DELAY);
+        self.look();
+    }
+
+    /// Takes over what is known of the cluster.
+    fn look(&mut self) {
+        let is_needed = self.server.epoch.is_some() && self.uninspected_since.is_some();
+        // Before the gate is read: see `Note::needs_primary`.
+        self.client.open.control.note.needs_primary(is_needed);
+        let now = self.port.place.now();
+        if self.server.epoch.is_none()
+            && let Some(epoch) = now.cluster.led_at(&self.server.slot.pool.address)
+        {
+            // The standby has been promoted. What runs there now may write, and ends with this epoch.
+            (self.server.epoch, self.replay, self.is_movable) = (Some(epoch), None, false);
+            self.client.guard.attach(Some(epoch));
+            return self.look();
+        }
+        self.is_held = now.holds_statements() && self.server.epoch.is_some();
+    }
+
+    /// Whether the server was primary in an epoch that has ended.
+    fn is_over(&self) -> bool {
+        self.server.epoch.is_some_and(|epoch| self.port.place.now().cluster.is_over(epoch))
+    }
+
+    /// Whether everything that the client has sent is answered, and the answers are delivered.
+    fn is_settled(&self) -> bool {
+        self.exchange.is_settled()
+            && self.client.to_client.is_empty()
+            && !self.client.guard.is_holding()
+            && self.server.wire.rest.is_empty()
+    }
+
+    /// Whether the proxy can run statements of its own.
+    fn is_at_rest(&self) -> bool {
+        self.phase == Phase::Idle && self.is_settled()
+    }
+
+    /// Whether what is outstanding could commit a transaction.
+    fn may_commit(&self) -> bool {
+        self.exchange.is_running()
+            && (self.exchange.status == IDLE || self.client.session.trace.may_commit)
+    }
+
+    /// Has the timer fire at this time at the latest.
+    fn arm(&mut self, deadline: Instant) {
+        if self.timer_deadline.is_none_or(|armed| deadline < armed) {
+            self.timer_deadline = Some(deadline);
+            self.timer.as_mut().reset(deadline);
+        }
+    }
+
+    /// Returns whether a deadline has passed, and has the timer fire for it otherwise.
+    fn is_due(&mut self, deadline: Option<Instant>, now: Instant) -> bool {
+        deadline.filter(|deadline| *deadline > now).inspect(|deadline| self.arm(*deadline));
+        deadline.is_some_and(|deadline| deadline <= now)
+    }
+
+    async fn on_timer(&mut self) -> Result<(), End> {
+        let (now, pools) = (Instant::now(), self.client.connector.pools.clone());
+        if self.is_due(self.leaves_at, now) {
+            return Err(End::Session(Failure::Gone));
+        }
+        let is_idle = self.phase == Phase::Idle;
+        let waits_for_client = !self.exchange.is_running() && !self.client.guard.is_holding();
+        let limit =
+            pools.settings.idle_in_transaction_timeout.filter(|_| !is_idle && waits_for_client);
+        if self.is_due(limit.map(|limit| self.last_activity + limit), now) {
+            let message = "terminating connection due to idle-in-transaction timeout".to_owned();
+            let hint = "The limit is idle_in_transaction_timeout_ms in [proxy].".to_owned();
+            return Err(Refusal { code: "25P03", message, hint }.into());
+        }
+        let limit = pools
+            .settings
+            .client_idle_timeout
+            .filter(|_| is_idle && self.client.wire.rest.is_empty());
+        if self.is_due(limit.map(|limit| self.client.idle_since + limit), now) {
+            return Err(idle_timeout().into());
+        }
+        self.is_inspection_due |=
+            self.is_due(self.uninspected_since.map(|since| since + INSPECTION_DELAY), now);
+        if self.is_due(self.lingers_until, now) {
+            self.lingers_until = None;
+            self.offer();
+        }
+        if self.is_inspection_due && self.is_at_rest() && self.lingers_until.is_none() {
+            self.inspect_in_place().await?;
+        }
+        let status = self.server.slot.status.clone();
+        if pools.has_expired(&self.server, is_idle) {
+            status.retire();
+        }
+        // Once the time has passed, the connection is only kept because it could not be replaced.
+        let expires = (status.idle_since() + pools.settings.server_idle_timeout)
+            .min(status.created + pools.settings.server_lifetime);
+        self.arm(expires.max(now + INSPECTION_DELAY));
+        Ok(())
+    }
+
+    async fn obey(&mut self, orders: u8) -> Result<(), End> {
+        let control = self.client.open.control.clone();
+        if orders & order::END != 0 {
+            return Err(control.end_reason().into());
+        }
+        if orders & order::CANCEL != 0 {
+            let canceled = self.cancel().await;
+            control.cancelled();
+            canceled?;
+        }
+        self.look();
+        // What has been answered reaches the client first. The end of that transaction looks again.
+        let is_answered = self.phase == Phase::Busy
+            && self.exchange.is_settled()
+            && self.exchange.status == IDLE
+            && !self.client.guard.is_holding();
+        if self.is_over() && is_answered {
+            self.is_inspection_due = true;
+        } else if self.is_over() {
+            return Err(self.on_server_lost(Vec::new()).await);
+        } else if self.is_at_rest() && self.is_held {
+            return self.finish_transaction().await;
+        } else if self.is_at_rest() {
+            return self.offer_barrier().await;
+        }
+        Ok(())
+    }
+
+    /// Nothing is sent meanwhile, so that a late cancel request cannot hit the next statement.
+    async fn cancel(&mut self) -> Result<(), Refusal> {
+        let may_commit = self.may_commit();
+        match &self.server.cancel_key {
+            Some(key) if self.exchange.is_running() => {
+                self.is_canceled = true;
+                self.client.guard.cancel(&self.server.slot.pool.address, key, may_commit).await?;
+            }
+            _ if self.client.guard.is_holding() => self.client.guard.cancel_held(),
+            _ if self.is_at_rest() => _ = self.client.cancel_waiting().await,
+            _ => {}
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,430 @@
+//! What happens between two transactions: inspection, release, and the choice between primary and standby.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, timeout};
+use tracing::debug;
+
+use super::{Attachment, End, Phase};
+use crate::login::{Failure, gone};
+use crate::opening::Key;
+use crate::pool::client::Resume;
+use crate::pool::exchange::{FAILED, IDLE, IN_TRANSACTION};
+use crate::pool::inspect::Inspection;
+use crate::pool::internal::{self, Batch, Error, Internal};
+use crate::pool::parameters::APPLICATION_NAME;
+use crate::pool::reset;
+use crate::pool::routing::{self, Route};
+use crate::pool::server::timed_out;
+use crate::pool::session_state::Mobility;
+use crate::pool::slot::Usage;
+use crate::positions::catches_up;
+use crate::refusal::Refusal;
+use crate::relay::{fail, lost};
+use crate::session::{Port, cancel, over};
+use crate::sessions::order;
+use crate::settings::Consistency;
+
+/// The proxy's own statements are canceled after this time, and the connection counts as lost after twice as long.
+const INTERNAL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The longest pause of a client that its connection is kept through while others wait.
+const LINGER_MAX: Duration = Duration::from_millis(4);
+/// How long a connection is kept after an INSERT, where clients are known to follow it with `lastval`.
+const LASTVAL_LINGER: Duration = Duration::from_millis(50);
+
+/// Where the proxy's own statements run.
+struct Backend {
+    address: std::sync::Arc<str>,
+    key: Option<Key>,
+    epoch: Option<u64>,
+}
+
+impl Backend {
+    /// Bounds work on the connection by [`INTERNAL_TIMEOUT`] and by the end of the epoch.
+    async fn bound<T>(
+        self,
+        port: &Port,
+        work: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
+        let gives_up = async {
+            sleep(INTERNAL_TIMEOUT).await;
+            // These statements write nothing, so there is no commit to interrupt.
+            if let Some(key) = &self.key {
+                Box::pin(cancel(port, &self.address, key)).await;
+            }
+            sleep(INTERNAL_TIMEOUT).await;
+        };
+        tokio::select! {
+            biased;
+            result = work => result,
+            () = gives_up => Err(Error::Connection(timed_out())),
+            () = over(&port.place, self.epoch) => Err(Error::Connection(Failure::Gone)),
+        }
+    }
+}
+
+impl Attachment<'_> {
+    fn backend(&self) -> Backend {
+        let address = self.server.slot.pool.address.clone();
+        Backend { address, key: self.server.cancel_key.clone(), epoch: self.server.epoch }
+    }
+
+    /// Runs statements of the proxy.
+    pub(super) async fn run_internal(&mut self, batch: Batch) -> Result<(), Error> {
+        let (backend, server, mut notifications) = (self.backend(), &mut *self.server, Vec::new());
+        let run = internal::run(&mut server.wire, &mut server.backend, batch, &mut notifications);
+        let result = backend.bound(self.port, run).await;
+        self.after_internal(notifications, result.map(drop))
+    }
+
+    fn after_internal<T>(
+        &mut self,
+        notifications: Vec<u8>,
+        result: Result<T, Error>,
+    ) -> Result<T, Error> {
+        if !notifications.is_empty() && !self.client.guard.intercept(&notifications) {
+            self.client.to_client.bytes.extend(notifications);
+        }
+        self.has_replies = !self.server.wire.rest.is_empty();
+        self.is_broken |= matches!(result, Err(Error::Connection(_)));
+        result
+    }
+
+    /// Rolls back the client's transaction.
+    pub(super) async fn roll_back(&mut self) -> Result<(), Error> {
+        let mut batch = Batch::default();
+        batch.execute(&mut self.server.backend.internal, Internal::Rollback, "ROLLBACK", &[]);
+        self.exchange.status = IDLE;
+        match self.run_internal(batch).await {
+            // It has been rolled back after the error.
+            Err(Error::Statement(_)) => Ok(()),
+            result => result,
+        }
+    }
+
+    /// Asks the backend what the session holds. If that fails the session is pinned: unknown is not absent.
+    pub(super) async fn inspect(&mut self, is_final: bool) -> Result<(), Error> {
+        let (client, started) = (&mut *self.client, Instant::now());
+        let observed = self.exchange.observed;
+        if observed.ddl {
+            client.connector.group.note_ddl();
+        }
+        let name = self
+            .exchange
+            .application_to_restore(&client.session, &self.server.backend)
+            .map(<[u8]>::to_vec);
+        if let Some(name) = name.filter(|_| !is_final) {
+            let restore = reset::set(&mut self.server.backend, APPLICATION_NAME, &name);
+            if let Err(error @ Error::Connection(_)) = self.run_internal(restore).await {
+                return Err(error);
+            }
+        }
+        let (backend, client, mut notifications) = (self.backend(), &mut *self.client, Vec::new());
+        let mut inspection = Inspection {
+            server: &mut self.server,
+            session: &mut client.session,
+            group: &client.connector.group,
+            stateless_extensions: &client.connector.pools.settings.stateless_extensions,
+            is_final,
+            for_client: &mut notifications,
+        };
+        let attempts = async {
+            match inspection.run().await {
+                // A function may have deallocated the proxy's statements.
+                Err(Error::Statement(_)) => inspection.run().await,
+                result => result,
+            }
+        };
+        let result = backend.bound(self.port, attempts).await;
+        let result = self.after_internal(notifications, result);
+        let session = &mut self.client.session;
+        match result {
+            Ok(()) => {}
+            Err(Error::Statement(error)) => {
+                let error = Failure::Words(error);
+                debug!(%error, "a pooled session could not be inspected, and keeps its connection");
+                session.mobility =
+                    Mobility::Pinned(format!("the query for its state has failed: {error}"));
+                session.digests.clear();
+            }
+            Err(error) => return Err(error),
+        }
+        (session.trace.is_touched, self.exchange.observed) = (false, Default::default());
+        (self.uninspected_since, self.is_inspection_due) = (None, false);
+        self.client.handoff_cost = started.elapsed().min(LINGER_MAX / 2);
+        self.server.slot.pool.counters.count_transactions(std::mem::take(&mut self.transactions));
+        Ok(())
+    }
+
+    /// Inspects the session unless that has been done since it was last used, and publishes the result.
+    async fn update_mobility(&mut self) -> Result<(), End> {
+        if self.uninspected_since.is_some()
+            && let Err(error) = self.inspect(false).await
+        {
+            return Err(self.on_internal_error(error).await);
+        }
+        let (client, slot) = (&*self.client, &self.server.slot);
+        let is_pinned = client.session.mobility != Mobility::Free;
+        if is_pinned != (slot.status.usage() == Usage::Pinned) {
+            client.connector.pools.set_pinned(slot, is_pinned);
+        }
+        let note = &client.open.control.note;
+        note.bound(if let Mobility::Pinned(reason) = &client.session.mobility {
+            Some(reason)
+        } else {
+            None
+        });
+        note.needs_primary(false);
+        Ok(())
+    }
+
+    /// Inspects a session that keeps its connection, unless the allocator asks for it in the meantime.
+    pub(super) async fn inspect_in_place(&mut self) -> Result<(), End> {
+        if !self.claim() {
+            return self.release().await;
+        }
+        self.update_mobility().await?;
+        self.offer();
+        Ok(())
+    }
+
+    pub(super) async fn finish_transaction(&mut self) -> Result<(), End> {
+        if self.is_over() {
+            return Err(self.on_server_lost(Vec::new()).await);
+        }
+        let (session, observed) = (&mut self.client.session, self.exchange.observed);
+        if std::mem::take(&mut session.trace.asked_number) && !observed.insert {
+            self.client.connector.group.note_lastval();
+            session.needs_sequences = true;
+        }
+        self.lingers_until = None;
+        if self.is_held || !self.claim() {
+            return self.release().await;
+        }
+        self.update_mobility().await?;
+        self.exchange.observed.insert = observed.insert;
+        self.linger_or_offer();
+        Ok(())
+    }
+
+    /// Gives the connection up, if the session can do without it.
+    pub(super) async fn release(&mut self) -> Result<(), End> {
+        self.lingers_until = None;
+        self.update_mobility().await?;
+        match self.client.session.mobility {
+            Mobility::Free => Err(End::Release),
+            Mobility::Sticky | Mobility::Pinned(_) => Ok(()),
+        }
+    }
+
+    /// After a transaction, keeps the connection for a moment if the client is about to use it again.
+    pub(super) fn linger_or_offer(&mut self) {
+        let (client, slot, now) = (&*self.client, &self.server.slot, self.client.idle_since);
+        let has_inserted = std::mem::take(&mut self.exchange.observed.insert);
+        if client.session.mobility != Mobility::Free {
+            return;
+        }
+        let is_in_slice = client.is_eager
+            && now < self.slice_end
+            && slot.pool.is_wanted.load(Ordering::Relaxed)
+            && !slot.pool.is_urgent.load(Ordering::Relaxed);
+        let pause = match has_inserted
+            && client.connector.group.uses_lastval()
+            && !slot.status.is_retired()
+        {
+            // A client that inserts all the time still takes turns.
+            true if now < self.slice_end + LASTVAL_LINGER
+                || !slot.pool.is_urgent.load(Ordering::Relaxed) =>
+            {
+                LASTVAL_LINGER
+            }
+            _ if is_in_slice => 2 * client.handoff_cost,
+            _ => return self.offer(),
+        };
+        self.lingers_until = Some(now + pause);
+        self.arm(now + pause);
+    }
+
+    /// Lets the allocator ask for the connection.
+    pub(super) fn offer(&mut self) {
+        let slot = &self.server.slot;
+        if !slot.status.change(Usage::Active, Usage::Idle) {
+            return;
+        }
+        if slot.status.is_retired() {
+            slot.status.request_release();
+        } else if slot.pool.is_wanted.load(Ordering::SeqCst) {
+            self.client.connector.pools.update(|_, _| ());
+        }
+    }
+
+    /// Runs the commit guard's barrier, if the guard cannot open a connection for it.
+    pub(super) async fn offer_barrier(&mut self) -> Result<(), End> {
+        let is_spare =
+            self.client.session.mobility == Mobility::Free && self.lingers_until.is_none();
+        let Some(barrier) = is_spare.then(|| self.client.guard.take_barrier()).flatten() else {
+            return Ok(());
+        };
+        self.claim();
+        self.update_mobility().await?;
+        if self.client.session.mobility != Mobility::Free {
+            return Ok(());
+        }
+        let is_done = tokio::select! {
+            done = timeout(self.port.wait, barrier.run(&mut self.server.wire)) => matches!(done, Ok(Ok(()))),
+            () = over(&self.port.place, self.server.epoch) => false,
+        };
+        self.is_broken = !is_done;
+        Err(if is_done { End::Release } else { End::Discard })
+    }
+
+    /// Decides whether the next batch runs on this connection.
+    pub(super) async fn route(&mut self) -> Result<(), End> {
+        let (port, is_standby) = (self.port, self.server.epoch.is_none());
+        self.client.want_positions(port);
+        if self.client.session.mobility != Mobility::Free {
+            return self.stay_pinned().await;
+        }
+        let stays = match self.client.route(port, self.phase == Phase::InTransaction) {
+            Route::Primary => !is_standby,
+            Route::Anywhere => true,
+            Route::Standby(_) if self.exchange.status == FAILED => true,
+            Route::Standby(unchecked) => {
+                let lagging = self.client.lagging_standbys(port).await;
+                let (now, here) = (port.place.now(), &*self.server.slot.pool.address);
+                // A standby that the client is on already is as good as any other.
+                let load = |address: &str| usize::from(address != here);
+                let best = lagging
+                    .and_then(|lagging| now.cluster.reader(&port.place.settings, load, &lagging));
+                let stays = best.map_or(!is_standby, |best| best.address == here);
+                if stays && is_standby && !unchecked.is_empty() {
+                    return self.check_names().await;
+                }
+                stays
+            }
+        };
+        if stays {
+            self.clear_batch(is_standby);
+            return Ok(());
+        }
+        self.move_away().await
+    }
+
+    /// On a standby, lets the next batch pass if the catalogs allow it.
+    pub(super) async fn check_names(&mut self) -> Result<(), End> {
+        let in_transaction = self.phase == Phase::InTransaction;
+        let unchecked = match self.client.route(self.port, in_transaction) {
+            Route::Primary => return self.move_away().await,
+            Route::Anywhere => Vec::new(),
+            Route::Standby(unchecked) => unchecked,
+        };
+        if !unchecked.is_empty() {
+            // At READ COMMITTED the client cannot tell that its transaction starts again.
+            if in_transaction && let Err(error) = self.suspend_transaction().await {
+                return Err(self.on_internal_error(error).await);
+            }
+            let check = self.backend().bound(
+                self.port,
+                routing::check(&mut self.server, &self.client.connector.group, &unchecked),
+            );
+            let checked = check.await;
+            match self.after_internal(Vec::new(), checked) {
+                Ok(true) => {}
+                Ok(false) => self.client.needs_primary = true,
+                Err(Error::Statement(_)) => self.client.note_standby_failure(),
+                Err(error) => return Err(self.on_internal_error(error).await),
+            }
+            if self.client.needs_primary {
+                return self.move_away().await;
+            }
+            if let Some(resume) = self.client.resume {
+                self.resume_transaction(resume).await?;
+            }
+        }
+        self.clear_batch(true);
+        Ok(())
+    }
+
+    /// Ends a movable transaction on the server, to be resumed later.
+    async fn suspend_transaction(&mut self) -> Result<(), Error> {
+        self.client.resume =
+            Some(if self.exchange.status == FAILED { Resume::Failed } else { Resume::ReadOnly });
+        self.phase = Phase::Idle;
+        self.roll_back().await
+    }
+
+    /// Leaves the connection for one to another member, unless the session turns out to be pinned.
+    async fn move_away(&mut self) -> Result<(), End> {
+        if self.phase == Phase::InTransaction
+            && let Err(error) = self.suspend_transaction().await
+        {
+            return Err(self.on_internal_error(error).await);
+        }
+        self.release().await?;
+        self.mark_uninspected();
+        if let Some(resume) = self.client.resume {
+            self.resume_transaction(resume).await?;
+        }
+        self.stay_pinned().await
+    }
+
+    /// Lets the next batch of a pinned session pass. A standby first has to replay what its user has seen.
+    async fn stay_pinned(&mut self) -> Result<(), End> {
+        let (place, wait) = (&self.port.place, self.port.wait);
+        let may_lag =
+            self.server.epoch.is_none() && place.settings.consistency == Consistency::User;
+        if let Some(sight) =
+            self.client.sight.clone().filter(|_| may_lag && self.phase == Phase::Idle)
+        {
+            let control = self.client.open.control.clone();
+            tokio::select! {
+                is_current = Box::pin(catches_up(place, &sight, &self.server.slot.pool.address, wait)) => if !is_current {
+                    let wait = wait.as_millis();
+                    return Err(Refusal::nobody(format!(
+                        "the session is pinned to a standby that has not replayed its user's writes; waited {wait} ms"
+                    )).into());
+                },
+                () = control.ordered(order::END) => return Err(control.end_reason().into()),
+                () = control.ordered(order::CANCEL) => {
+                    self.client.cancel_waiting().await;
+                    control.cancelled();
+                    return Ok(());
+                }
+            }
+        }
+        self.clear_batch(false);
+        self.is_movable = false;
+        Ok(())
+    }
+
+    /// Puts the backend into the transaction state that the client believes it is in.
+    pub(super) async fn resume_transaction(&mut self, resume: Resume) -> Result<(), End> {
+        let result = if resume == Resume::ReadOnly {
+            let (mut batch, begin) =
+                (Batch::default(), "BEGIN ISOLATION LEVEL READ COMMITTED READ ONLY");
+            batch.execute(&mut self.server.backend.internal, Internal::Once, begin, &[]);
+            self.run_internal(batch).await
+        } else {
+            self.exchange.forget_unnamed();
+            let backend = self.backend();
+            let fails = async {
+                fail(&mut self.server.wire).await.map_err(|error| Error::Connection(gone(error)))
+            };
+            let result = backend.bound(self.port, fails).await;
+            self.after_internal(Vec::new(), result)
+        };
+        if let Err(error) = result {
+            return Err(self.on_internal_error(error).await);
+        }
+        self.exchange.status = if resume == Resume::ReadOnly { IN_TRANSACTION } else { FAILED };
+        (self.phase, self.client.resume) = (Phase::InTransaction, None);
+        self.is_movable = self.server.epoch.is_none();
+        self.client.open.control.note.open(true);
+        if let Resume::Lost(awaited) = resume {
+            (0..awaited).for_each(|_| self.client.to_client.bytes.extend(lost()));
+            self.is_lost = awaited == 0;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,248 @@
+//! The server connection is lost, or cannot take the client's state.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+use tracing::warn;
+
+use super::{Attachment, End, Phase};
+use crate::account::count;
+use crate::frames::{self, HEAD};
+use crate::login::Failure;
+use crate::place::Now;
+use crate::pool::client::Resume;
+use crate::pool::exchange::{FAILED, IDLE, Interruption};
+use crate::pool::internal::{Batch, Error};
+use crate::pool::parameters::APPLICATION_NAME;
+use crate::pool::session_state::Mobility;
+use crate::protocol::frontend;
+use crate::refusal::{Refusal, field};
+use crate::sessions::lock;
+use crate::sql::Lexer;
+
+/// After this many connections in a row could not take a client's state, its statement fails.
+const RESET_ATTEMPTS: u8 = 3;
+/// How long it may take until the proxy learns why a server shuts down.
+const NEWS_TIMEOUT: Duration = Duration::from_millis(1500);
+
+const ADMIN_SHUTDOWN: &str = "57P01";
+const CRASH_SHUTDOWN: &str = "57P02";
+const QUERY_CANCELED: &str = "57014";
+
+fn sqlstate(error: &[u8]) -> &str {
+    error.get(HEAD..).and_then(|body| field(body, b'C')).unwrap_or_default()
+}
+
+impl Attachment<'_> {
+    pub(super) async fn on_interruption(&mut self, interruption: Interruption) -> End {
+        self.is_broken = true;
+        match interruption {
+            Interruption::Fatal(error) => self.on_server_lost(error).await,
+            Interruption::ResetFailed(error) if self.rewind() => self.on_reset_failure(error),
+            Interruption::Refused if self.rewind() => {
+                self.client.note_standby_failure();
+                End::Discard
+            }
+            _ => {
+                warn!(
+                    cluster = &*self.port.place.name,
+                    "a server's replies do not match the requests"
+                );
+                Refusal::protocol(
+                    "terminating connection because protocol synchronization was lost",
+                )
+                .into()
+            }
+        }
+    }
+
+    pub(super) async fn on_internal_error(&mut self, error: Error) -> End {
+        match error {
+            Error::Connection(Failure::Words(error)) => self.on_server_lost(error).await,
+            Error::Connection(_) | Error::Statement(_) => self.on_server_lost(Vec::new()).await,
+        }
+    }
+
+    /// Runs a reset on its own, where the client's batch could not be repeated if it failed.
+    pub(super) async fn reset_now(&mut self, handoff: Batch) -> Result<(), End> {
+        match self.run_internal(handoff).await {
+            Ok(()) => Ok(()),
+            Err(Error::Statement(error)) => Err(self.on_reset_failure(error)),
+            Err(Error::Connection(_)) => Err(End::Discard),
+        }
+    }
+
+    /// Puts the current batch back into the client's input. Returns `false` if it cannot be repeated.
+    fn rewind(&mut self) -> bool {
+        let Some(mut replay) = self.replay.take() else { return false };
+        let client = &mut *self.client;
+        replay.append(&mut client.wire.rest);
+        client.wire.rest = replay;
+        client.session.statements.rollback();
+        client.session.trace.answered(false);
+        if self.is_movable && self.exchange.status != IDLE {
+            client.resume = Some(if self.exchange.status == FAILED {
+                Resume::Failed
+            } else {
+                Resume::ReadOnly
+            });
+        }
+        true
+    }
+
+    /// Tries another connection. If none can take the state, the statement fails and the session goes on.
+    fn on_reset_failure(&mut self, error: Vec<u8>) -> End {
+        let client = &mut *self.client;
+        if self.is_canceled && sqlstate(&error) == QUERY_CANCELED {
+            client.reject_batch(&Refusal::cancelled());
+            return End::Discard;
+        }
+        if self.server.epoch.is_none() {
+            client.note_standby_failure();
+            return End::Discard;
+        }
+        (client.reset_failures, client.connector.needs_unused) = (client.reset_failures + 1, true);
+        if client.reset_failures < RESET_ATTEMPTS {
+            return End::Discard;
+        }
+        client.reset_failures = 0;
+        if discards_all(&client.wire.rest) {
+            let session = &mut client.session;
+            session.settings.retain(|(name, _)| name == APPLICATION_NAME.as_bytes());
+            (session.custom_settings, session.role, session.channels) = Default::default();
+            return End::Discard;
+        }
+        // To run it without its role or settings could show it another tenant's rows.
+        let refusal = Refusal {
+            code: "55000",
+            message: format!("could not restore the session's state: {}", Failure::Words(error)),
+            hint: "Run DISCARD ALL, or connect again.".to_owned(),
+        };
+        match client.resume.is_none() && client.reject_batch(&refusal) {
+            true => End::Discard,
+            false => refusal.into(),
+        }
+    }
+
+    /// Whether the session may have state that the proxy cannot give it again.
+    fn has_unknown_state(&self) -> bool {
+        let session = &self.client.session;
+        // A trigger may have changed a custom setting. Its previous value must not come back.
+        let may_be_outdated = self.uninspected_since.is_some()
+            && session.custom_settings.iter().any(|(_, value)| !value.is_empty())
+            && lock(&self.client.connector.group.catalog)
+                .as_ref()
+                .is_some_and(|catalog| catalog.has_setters);
+        self.exchange.observed.touched_and_committed || may_be_outdated
+    }
+
+    /// Whether only this backend was terminated, and its server is not shutting down.
+    async fn is_terminated(&self, error: &[u8]) -> bool {
+        let (Some(epoch), ADMIN_SHUTDOWN) = (self.server.epoch, sqlstate(error)) else {
+            return false;
+        };
+        let stops = |now: &Now| (now.cluster.handover || now.cluster.is_over(epoch)).then_some(());
+        let address = &self.server.slot.pool.address;
+        tokio::select! {
+            biased;
+            news = self.port.place.find(Instant::now() + NEWS_TIMEOUT, stops) => news.is_none(),
+            accepts = accepts_logins(self.port, address, &self.server.class.start) => accepts,
+        }
+    }
+
+    /// The connection has broken, its server has sent the fatal `error`, or its epoch is over.
+    pub(super) async fn on_server_lost(&mut self, error: Vec<u8>) -> End {
+        self.is_broken = true;
+        let (may_commit, is_primary) = (self.may_commit(), self.server.epoch.is_some());
+        if may_commit && error.is_empty() && !self.is_over() {
+            self.client.guard.backend_lost();
+        }
+        let unknown = || {
+            Refusal::unknown(
+                "lost the session on the primary; the outcome of the last statement is unknown"
+                    .to_owned(),
+            )
+        };
+        if self.leaves_at.is_some() {
+            return End::Session(Failure::Gone);
+        }
+        if self.client.guard.is_holding() && self.phase != Phase::Idle {
+            return unknown().into();
+        }
+        self.client.guard.discard_held();
+        if !matches!(sqlstate(&error), "" | ADMIN_SHUTDOWN | CRASH_SHUTDOWN) {
+            return End::Session(Failure::Words(error));
+        }
+        // A fatal error follows the replies to all that has run. A read that has crashed its server could crash the
+        // next one too.
+        let has_not_run =
+            !self.exchange.has_executed || (!error.is_empty() && self.exchange.resetting > 0);
+        if (has_not_run || (!is_primary && !error.is_empty())) && self.rewind() {
+            self.client.needs_primary = true;
+            return End::Discard;
+        }
+        let is_whole = self.exchange.is_between_messages() && self.to_server.is_empty();
+        let is_idle = self.exchange.is_settled() && self.exchange.status == IDLE;
+        let obstacle = match &self.client.session.mobility {
+            Mobility::Pinned(reason) => Some(reason.clone()),
+            _ => self
+                .has_unknown_state()
+                .then(|| "there was no time to ask for its state".to_owned()),
+        };
+        if (!is_idle || obstacle.is_some()) && self.is_terminated(&error).await {
+            return End::Session(Failure::Words(error));
+        }
+        if is_primary && (may_commit || self.exchange.status == IDLE && !is_idle) {
+            return unknown().into();
+        }
+        if let Some(reason) = obstacle {
+            return Refusal::over(format!(
+                "the session has lost its server and cannot continue: {reason}"
+            ))
+            .into();
+        }
+        let client = &mut *self.client;
+        client.session.trace.answered(false);
+        client.session.needs_sequences = false;
+        match self.exchange.awaited() {
+            _ if is_idle => {}
+            Some(0) if self.is_movable && is_whole => {
+                client.resume = Some(if self.exchange.status == FAILED {
+                    Resume::Failed
+                } else {
+                    Resume::ReadOnly
+                });
+            }
+            _ if !is_primary => {
+                return Refusal::over("the session has lost its standby".to_owned()).into();
+            }
+            Some(awaited) if is_whole => {
+                count(&self.port.place.counts.lost);
+                client.resume = Some(Resume::Lost(awaited));
+            }
+            _ => return unknown().into(),
+        }
+        End::Discard
+    }
+}
+
+/// Whether the input begins with `DISCARD ALL`.
+fn discards_all(input: &[u8]) -> bool {
+    let Ok(Some((tag @ (frontend::QUERY | frontend::PARSE), length))) = frames::head(input) else {
+        return false;
+    };
+    let body = input.get(HEAD..length).unwrap_or_default();
+    let text = if tag == frontend::PARSE { crate::sql::split_cstring(body).1 } else { body };
+    let tokens: Vec<_> = Lexer::new(text, false).filter(|token| !token.is(";")).take(3).collect();
+    matches!(&tokens[..], [discard, all] if discard.is("discard") && all.is("all"))
+}
+
+/// Whether a server is running normally. One that shuts down refuses logins before it terminates its backends.
+async fn accepts_logins(
+    port: &crate::session::Port,
+    address: &str,
+    start: &crate::opening::Start,
+) -> bool {
+    let Ok(mut server) = port.reach.begin(address, start).await else { return false };
+    server.message().await.is_ok_and(|(_, first)| sqlstate(&first) != "57P03")
+}

@@ -1,0 +1,390 @@
+//! The hot path: passes messages both ways, in the client's task and without a buffer of its own.
+
+use std::cell::RefCell;
+use std::future::poll_fn;
+use std::sync::atomic::Ordering;
+use std::task::{Context, Poll, ready};
+
+use tokio::time::Instant;
+
+use super::{Attachment, Phase, REPLAY_MAX};
+use crate::flow::{BUFFER, Backlog, read};
+use crate::frames::{self, HEAD, batch};
+use crate::login::Failure;
+use crate::pool::client::{LEAVE_GRACE, Next, READ_AHEAD};
+use crate::pool::exchange::{IDLE, Interruption, Stop};
+use crate::pool::session_state::Mobility;
+use crate::pool::slot::Usage;
+use crate::protocol::frontend;
+use crate::refusal::Refusal;
+use crate::relay::lost;
+use crate::session::Spread;
+use crate::sessions::{lock, order};
+use crate::touch::gives_up;
+
+/// Buffers that have grown beyond this are not kept.
+const BUFFER_MAX: usize = 128 * 1024;
+/// Maximum size of a batch that the proxy answers itself in a transaction that was lost.
+const REJECT_MAX: usize = 16 * 1024 * 1024;
+
+thread_local! {
+    static OUTPUT: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
+}
+
+/// What interrupts forwarding.
+pub(super) enum Event {
+    Orders(u8),
+    Timer,
+    /// A transaction has ended, and the session needs attention before the next one.
+    TransactionEnd,
+    /// The allocator wants the connection.
+    Release,
+    /// The next batch may belong on another member.
+    Route,
+    Interrupted(Interruption),
+    ServerLost,
+    End(Failure),
+}
+
+/// Removes the consumed bytes from an input buffer.
+fn consume(buffer: &mut Vec<u8>, count: usize) {
+    buffer.drain(..count);
+    if buffer.is_empty() && buffer.capacity() > BUFFER_MAX {
+        *buffer = Vec::new();
+    }
+}
+
+impl Attachment<'_> {
+    pub(super) async fn next_event(&mut self) -> Event {
+        poll_fn(|cx| {
+            BUFFER.with_borrow_mut(|buffer| {
+                OUTPUT.with_borrow_mut(|out| {
+                    let polled = self.poll(cx, buffer, out);
+                    consume(out, out.len());
+                    polled.err().map_or(Poll::Pending, Poll::Ready)
+                })
+            })
+        })
+        .await
+    }
+
+    /// Does all that can be done without waiting.
+    fn poll(
+        &mut self,
+        cx: &mut Context<'_>,
+        buffer: &mut [u8],
+        out: &mut Vec<u8>,
+    ) -> Result<(), Event> {
+        // A batch that has been cleared is sent first, because a reset may be waiting for it.
+        if self.phase == Phase::Cleared {
+            self.send(cx, out)?;
+        }
+        match self.client.open.control.take(cx) {
+            0 => {}
+            orders => return Err(Event::Orders(orders)),
+        }
+        let mut has_progressed = false;
+        loop {
+            let has_received = self.poll_replies(cx, buffer, out)?.is_ready();
+            if self.phase == Phase::Busy && self.is_settled() {
+                self.finish_batch()?;
+            }
+            let may_release = self.is_at_rest() && self.lingers_until.is_none();
+            if may_release && self.server.slot.status.poll_release(cx) {
+                return Err(Event::Release);
+            }
+            if !self.poll_requests(cx, buffer, out)?.is_ready() && !has_received {
+                break;
+            }
+            has_progressed = true;
+        }
+        if self.leaves_at.is_some() && self.has_nothing_to_finish() {
+            return Err(Event::End(Failure::Gone));
+        }
+        if let Some(limit) = self.client.connector.pools.settings.idle_in_transaction_timeout
+            && has_progressed
+        {
+            self.last_activity = Instant::now();
+            self.arm(self.last_activity + limit);
+        }
+        if self.timer_deadline.is_some() && self.timer.as_mut().poll(cx).is_ready() {
+            self.timer_deadline = None;
+            return Err(Event::Timer);
+        }
+        Ok(())
+    }
+
+    /// Whether nothing that a disconnected client has sent could still commit.
+    fn has_nothing_to_finish(&self) -> bool {
+        let is_working = self.exchange.is_running() && !self.exchange.awaits_copy_data();
+        !is_working || !(self.may_commit() || self.is_blocked)
+    }
+
+    fn note_disconnect(&mut self) {
+        let deadline = *self.leaves_at.get_or_insert_with(|| Instant::now() + LEAVE_GRACE);
+        self.client.to_client = Backlog::default();
+        self.client.guard.discard_held();
+        self.arm(deadline);
+    }
+
+    /// Everything that the client has sent is answered.
+    fn finish_batch(&mut self) -> Result<(), Event> {
+        if self.exchange.status != IDLE {
+            self.phase = Phase::InTransaction;
+            return Ok(());
+        }
+        let (client, status) = (&mut *self.client, &self.server.slot.status);
+        (self.phase, client.idle_since) = (Phase::Idle, Instant::now());
+        status.set_idle_since(client.idle_since);
+        client.open.control.note.open(false);
+        self.transactions += 1;
+        if let Some(limit) = client.connector.pools.settings.client_idle_timeout {
+            self.arm(self.client.idle_since + limit);
+        }
+        if self.client.session.trace.is_touched
+            || self.is_inspection_due
+            || self.is_held
+            || self.exchange.observed.ddl
+        {
+            return Err(Event::TransactionEnd);
+        }
+        self.linger_or_offer();
+        Ok(())
+    }
+
+    fn poll_replies(
+        &mut self,
+        cx: &mut Context<'_>,
+        buffer: &mut [u8],
+        out: &mut Vec<u8>,
+    ) -> Poll<Result<(), Event>> {
+        if let Poll::Ready(released) = self.client.guard.poll_release(cx) {
+            let replies = released.map_err(|refusal| Event::End(refusal.into()))?;
+            self.client.to_client.bytes.extend(replies);
+        }
+        if ready!(self.client.to_client.flush(&mut self.client.wire.stream, cx)).is_err() {
+            self.note_disconnect();
+        }
+        if self.client.guard.is_full() {
+            return Poll::Pending;
+        }
+        let Self { client, server, exchange, port, .. } = self;
+        let mut count = 0;
+        if !std::mem::take(&mut self.has_replies) {
+            count =
+                ready!(read(&mut server.wire.stream, cx, buffer)).map_err(|_| Event::ServerLost)?;
+        }
+        let rest = &mut server.wire.rest;
+        let is_buffered = !rest.is_empty();
+        if is_buffered {
+            rest.extend_from_slice(&buffer[..count]);
+        }
+        let input = if is_buffered { &rest[..] } else { &buffer[..count] };
+        let refusals: &[&str] = match self.replay {
+            // A recovery conflict, a write, and a feature that a standby lacks.
+            Some(_) if server.epoch.is_none() => {
+                &["40001", "25006", "0A000"][..if port.only_reads() { 1 } else { 3 }]
+            }
+            _ => &[],
+        };
+        out.clear();
+        let (states, guard) = ((&mut client.session, &mut server.backend), &mut client.guard);
+        let received =
+            exchange.receive(input, states, (refusals, |tag, body| guard.observe(tag, body)), out);
+        match received {
+            Ok(consumed) if is_buffered => consume(rest, consumed),
+            Ok(consumed) => rest.extend_from_slice(&buffer[consumed..count]),
+            Err(Interruption::Fatal(_))
+                if self.replay.is_none() || exchange.has_executed && server.epoch.is_some() => {}
+            // The batch may be repeated, so the client gets no part of this attempt.
+            Err(_) => out.clear(),
+        }
+        if !exchange.is_running() {
+            client.guard.settle();
+        }
+        self.has_input = true;
+        if !out.is_empty() {
+            self.deliver(cx, out);
+        }
+        Poll::Ready(received.map(drop).map_err(Event::Interrupted))
+    }
+
+    fn deliver(&mut self, cx: &mut Context<'_>, replies: &[u8]) {
+        let client = &mut *self.client;
+        if self.replay.take().is_some() {
+            client.session.statements.commit();
+            (client.reset_failures, client.connector.needs_unused) = (0, false);
+        }
+        // Before the client knows of it, and reads through another session.
+        match (&client.sight, self.server.epoch) {
+            (Some(sight), Some(_)) => lock(sight).was_at_primary(),
+            (Some(sight), None) => lock(sight).was_at_standby(&self.server.slot.pool.address),
+            (None, _) => {}
+        }
+        if self.leaves_at.is_some() {
+            return;
+        }
+        if client.guard.intercept(replies) {
+            // The next poll registers for their release.
+            cx.waker().wake_by_ref();
+        } else if client.to_client.send(replies, &mut client.wire.stream, cx).is_err() {
+            self.note_disconnect();
+        }
+    }
+
+    fn poll_requests(
+        &mut self,
+        cx: &mut Context<'_>,
+        buffer: &mut [u8],
+        out: &mut Vec<u8>,
+    ) -> Poll<Result<(), Event>> {
+        if ready!(self.to_server.flush(&mut self.server.wire.stream, cx)).is_err() {
+            // The server's last error is still to be read.
+            return Poll::Pending;
+        }
+        if !std::mem::take(&mut self.has_input) {
+            if self.leaves_at.is_some()
+                || (self.is_blocked && self.client.wire.rest.len() >= READ_AHEAD)
+            {
+                return Poll::Pending;
+            }
+            if ready!(self.client.poll_read(cx, buffer)).is_err() {
+                self.note_disconnect();
+            }
+        }
+        if matches!(self.phase, Phase::Idle | Phase::InTransaction) && !self.begin_batch()? {
+            return Poll::Ready(Ok(()));
+        }
+        Poll::Ready(self.send(cx, out))
+    }
+
+    /// Decides whether the next batch can be sent now.
+    fn begin_batch(&mut self) -> Result<bool, Event> {
+        let next = self.client.next();
+        self.is_blocked = next != Next::Incomplete;
+        match next {
+            Next::Incomplete => return Ok(false),
+            Next::Terminate => return Err(Event::End(Failure::Gone)),
+            Next::Request if !self.is_settled() => {
+                // Only a notification or a notice is in the way. It wakes the task when it has passed.
+                self.has_input = false;
+                return Ok(false);
+            }
+            Next::Request => {}
+        }
+        if self.phase == Phase::Idle {
+            if self.is_held {
+                return Ok(false);
+            }
+            if self.lingers_until.take().is_none() && !self.claim() {
+                return Err(Event::Release);
+            }
+            self.client.note_request();
+            if self.uninspected_since.is_none() {
+                self.mark_uninspected();
+                if self.is_held || self.is_over() {
+                    return Err(Event::Orders(order::LOOK));
+                }
+            }
+        }
+        if self.is_lost && !self.reject_lost() {
+            return Ok(false);
+        }
+        if self.is_routed() && (self.phase == Phase::Idle || self.is_movable) {
+            return Err(Event::Route);
+        }
+        self.clear_batch(false);
+        Ok(true)
+    }
+
+    /// Keeps the allocator from asking for the connection. Returns `false` if it has asked already.
+    pub(super) fn claim(&self) -> bool {
+        let status = &self.server.slot.status;
+        status.change(Usage::Idle, Usage::Active) || status.usage() != Usage::Releasing
+    }
+
+    fn is_routed(&self) -> bool {
+        self.port.sharing.as_ref().is_some_and(|sharing| sharing.spread != Spread::Nothing)
+    }
+
+    /// Whether a client that pipelines has to stop at the next batch boundary.
+    fn wants_boundary(&self) -> bool {
+        let slot = &self.server.slot;
+        let is_wanted =
+            slot.pool.is_wanted.load(Ordering::Relaxed) && Instant::now() >= self.slice_end;
+        self.exchange.resetting > 0
+            || self.server.epoch.is_none()
+            || self.is_held
+            || self.is_inspection_due
+            || (self.client.session.mobility == Mobility::Free
+                && (is_wanted || slot.status.is_retired()))
+    }
+
+    fn send(&mut self, cx: &mut Context<'_>, out: &mut Vec<u8>) -> Result<(), Event> {
+        let one_batch = self.wants_boundary();
+        let Self { client, server, exchange, .. } = self;
+        // The reset, if any, goes out in the same write.
+        *out = if self.phase == Phase::Cleared && !self.to_server.is_empty() {
+            std::mem::take(&mut self.to_server).bytes
+        } else {
+            out.clear();
+            std::mem::take(out)
+        };
+        if self.phase == Phase::Busy && one_batch && exchange.is_settled() {
+            // The replies are still on their way to the client. The boundary comes after them.
+            self.is_blocked = true;
+            return Ok(());
+        }
+        self.phase = Phase::Busy;
+        let input = &mut client.wire.rest;
+        let sent = exchange.send(input, (&mut client.session, &mut server.backend), one_batch, out);
+        let (consumed, stop) =
+            sent.map_err(|_| Event::End(Refusal::protocol("invalid frontend message").into()))?;
+        self.replay.take_if(|replay| replay.len() + consumed > REPLAY_MAX);
+        self.replay.iter_mut().for_each(|replay| replay.extend_from_slice(&input[..consumed]));
+        consume(input, consumed);
+        self.is_blocked = stop == Stop::NeedsReplies;
+        if !out.is_empty() {
+            // If this fails, the server's last error is still to be read.
+            let _ = self.to_server.send(out, &mut server.wire.stream, cx);
+        }
+        if stop == Stop::Terminate && self.leaves_at.is_none() {
+            self.note_disconnect();
+        }
+        Ok(())
+    }
+
+    /// Tells the client that its transaction is lost when it continues with it. Returns whether its next batch is
+    /// for the server instead.
+    fn reject_lost(&mut self) -> bool {
+        let input = &mut self.client.wire.rest;
+        let first = frames::head(input).ok().flatten();
+        let rolls_back =
+            first.and_then(|(tag, length)| Some(gives_up(tag, input.get(HEAD..length)?)));
+        // A client that wants a reply within its batch gets it from the server, which rejects it too.
+        if rolls_back == Some(true) || has_flush(input) || input.len() > REJECT_MAX {
+            self.is_lost = false;
+            return true;
+        }
+        self.is_blocked = false;
+        if let Some(end) = batch(input) {
+            input.drain(..end);
+            self.client.to_client.bytes.extend(lost());
+            (self.is_lost, self.has_input) = (false, true);
+        }
+        false
+    }
+}
+
+/// Whether the batch at the start of `input` contains a Flush.
+fn has_flush(input: &[u8]) -> bool {
+    let mut at = 0;
+    while let Some(Ok(Some((tag, length)))) = input.get(at..).map(frames::head) {
+        match tag {
+            frontend::FLUSH => return true,
+            frontend::QUERY | frontend::FUNCTION_CALL | frontend::SYNC => return false,
+            _ => at += length,
+        }
+    }
+    false
+}

@@ -1,0 +1,123 @@
+//! Cleans up after a client that has disconnected or was disconnected, in whatever protocol state.
+
+use std::time::Duration;
+
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::Attachment;
+use crate::frames::message;
+use crate::login::Failure;
+use crate::pool::exchange::IDLE;
+use crate::pool::server::CLOSE_TIMEOUT;
+use crate::pool::session_state::Mobility;
+use crate::pool::slot::Usage;
+use crate::protocol::frontend;
+use crate::session::over;
+use crate::wire::farewell;
+
+/// How long the client's last error may hold up the cleanup.
+const WRITE_TIMEOUT: Duration = Duration::from_millis(100);
+/// First and longest interval between cancel requests for a backend that is still running.
+const CANCEL_INTERVALS: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
+/// How long such a backend counts against the limits.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(600);
+
+impl Attachment<'_> {
+    /// Sends the client its last error and cleans up. Returns whether the connection can be reused.
+    pub(super) async fn end_session(&mut self, failure: Failure) -> bool {
+        let mut words = self.client.last_words(self.port, failure);
+        // There is no room for an error inside another message.
+        if !self.exchange.can_tell_client() || self.leaves_at.is_some() {
+            words.clear();
+        }
+        let stream = &mut self.client.wire.stream;
+        let tell = async { stream.write_all(&words).await.and(stream.shutdown().await) };
+        let _ = timeout(WRITE_TIMEOUT, tell).await;
+        if words.is_empty() {
+            return self.clean().await || self.terminate().await;
+        }
+        self.terminate().await;
+        // Closing with unread input would reset the connection, and the client could lose its error.
+        farewell(&mut self.client.wire.stream, &[]).await;
+        false
+    }
+
+    /// Rolls back and inspects. Returns whether nothing is left that a reset could not remove.
+    async fn clean(&mut self) -> bool {
+        let is_pinned = matches!(self.client.session.mobility, Mobility::Pinned(_));
+        if self.is_broken || is_pinned || !self.exchange.is_settled() || self.exchange.resetting > 0
+        {
+            return false;
+        }
+        self.server.slot.status.set(Usage::Releasing);
+        if self.exchange.status != IDLE && self.roll_back().await.is_err() {
+            return false;
+        }
+        if self.uninspected_since.is_some() && self.inspect(true).await.is_err() {
+            return false;
+        }
+        let session = &self.client.session;
+        !matches!(session.mobility, Mobility::Pinned(_)) && session.channels.is_empty()
+    }
+
+    /// Cancels what the backend is running, and waits until it has exited, so that the limits stay true. Returns
+    /// `false`: the connection cannot be reused.
+    pub(super) async fn terminate(&mut self) -> bool {
+        let (port, epoch) = (self.port, self.server.epoch);
+        // A connection that is broken has nothing left to run, or cannot be reached.
+        let limit = if self.is_broken { WRITE_TIMEOUT } else { EXIT_TIMEOUT };
+        tokio::select! {
+            _ = timeout(limit, self.wait_for_exit()) => {}
+            () = over(&port.place, epoch) => {}
+        }
+        false
+    }
+
+    async fn wait_for_exit(&mut self) {
+        let is_between_messages = self.exchange.is_between_messages() && self.to_server.is_empty();
+        let wire = &mut self.server.wire;
+        let close = async {
+            if is_between_messages {
+                wire.send(&message(frontend::TERMINATE, b"")).await?;
+            }
+            wire.stream.shutdown().await
+        };
+        let _ = timeout(WRITE_TIMEOUT, close).await;
+        let (mut interval, mut replies) = (CANCEL_INTERVALS.0, Vec::new());
+        loop {
+            let (may_commit, is_running) =
+                (self.may_commit(), self.exchange.is_running() && !self.is_broken);
+            let (client, server) = (&mut *self.client, &mut *self.server);
+            if let Some(key) = server.cancel_key.as_ref().filter(|_| is_running) {
+                // A commit that waits for standbys is not canceled. Its backend counts until it has finished.
+                let _ = client.guard.cancel(&server.slot.pool.address, key, may_commit).await;
+            }
+            let deadline = Instant::now() + if is_running { interval } else { CLOSE_TIMEOUT };
+            interval = CANCEL_INTERVALS.1.min(interval * 2);
+            loop {
+                server.wire.rest.reserve(16 * 1024);
+                match timeout_at(deadline, server.wire.stream.read_buf(&mut server.wire.rest)).await
+                {
+                    Ok(Ok(1..)) => {}
+                    Err(_) if is_running => break,
+                    _ => return,
+                }
+                // The commit guard has to see the outcome of the cancel request.
+                let (states, guard) =
+                    ((&mut client.session, &mut server.backend), &mut client.guard);
+                let observer = (&[][..], |tag, body: &[u8]| guard.observe(tag, body));
+                let consumed =
+                    self.exchange.receive(&server.wire.rest, states, observer, &mut replies);
+                server.wire.rest.drain(..consumed.unwrap_or(server.wire.rest.len()));
+                replies.clear();
+                if !self.exchange.is_running() {
+                    client.guard.settle();
+                }
+                if Instant::now() >= deadline {
+                    break;
+                }
+            }
+        }
+    }
+}

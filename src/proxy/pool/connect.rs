@@ -1,0 +1,199 @@
+//! Obtains a server connection for a client.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
+
+use super::allocator::{Grant, Pool, Pools, Request};
+use super::group::Group;
+use super::server::{CLOSE_TIMEOUT, Class, NewSession, Server, Target, terminate};
+use crate::frames::HEAD;
+use crate::login::Failure;
+use crate::refusal::{Refusal, field};
+use crate::scram::Keys;
+use crate::session::{Port, nobody};
+
+/// Pause before a primary that was not available is tried again.
+pub(super) const RETRY_BACKOFF: Duration = Duration::from_millis(20);
+/// How long a client whose login was refused waits for an existing connection before it tries again.
+const LOGIN_BACKOFF: Duration = Duration::from_secs(1);
+/// How long a read waits for a connection to a standby to be released. Then the primary answers it.
+const STANDBY_WAIT: Duration = Duration::from_millis(50);
+/// The same, including the time for opening a connection.
+const STANDBY_TIMEOUT: Duration = Duration::from_millis(500);
+/// Number of members for which a client remembers its previous connection.
+const POOLS_MAX: usize = 8;
+
+/// Whether a login was refused for `max_connections` or a `CONNECTION LIMIT`.
+pub(super) fn is_too_many_connections<T>(result: &Result<T, Failure>) -> bool {
+    matches!(result, Err(Failure::Words(words)) if words.get(HEAD..).and_then(|body| field(body, b'C')) == Some("53300"))
+}
+
+/// Closes a free connection to the pool's member, and returns whether there was one.
+pub(super) async fn make_room(pools: &Pools, pool: &Pool) -> bool {
+    let Some(mut server) = pools.evict(pool) else { return false };
+    let _ = timeout(CLOSE_TIMEOUT, terminate(&mut server.wire)).await;
+    true
+}
+
+/// A client's credentials and its pools.
+pub(super) struct Connector {
+    pub(super) pools: Arc<Pools>,
+    pub(super) group: Arc<Group>,
+    pub(super) class: Arc<Class>,
+    pub(super) keys: Keys,
+    /// The pools that it has used, each with the slot that it had there last.
+    used: Vec<(Arc<Pool>, Option<u64>)>,
+    /// A connection that another client has used could not take its state.
+    pub(super) needs_unused: bool,
+}
+
+impl Connector {
+    pub(super) fn new(pools: Arc<Pools>, group: Arc<Group>, class: Arc<Class>, keys: Keys) -> Self {
+        Self { pools, group, class, keys, used: Vec::new(), needs_unused: false }
+    }
+
+    fn pool(&mut self, address: &str) -> (Arc<Pool>, Option<u64>) {
+        if let Some(known) = self.used.iter().find(|(pool, _)| *pool.address == *address) {
+            return known.clone();
+        }
+        if self.used.len() >= POOLS_MAX {
+            self.used.clear();
+        }
+        let new = (self.pools.pool(&self.group, address), None);
+        self.used.push(new.clone());
+        new
+    }
+
+    /// Records that the client uses a connection, and returns whether that is the one it had last in this pool.
+    pub(super) fn note_use(&mut self, server: &Server) -> bool {
+        let (slot, id) = (&server.slot, Some(server.slot.status.id));
+        let known = self.used.iter_mut().find(|(pool, _)| Arc::ptr_eq(pool, &slot.pool));
+        known.is_some_and(|(_, previous)| std::mem::replace(previous, id) == id)
+    }
+
+    /// A connection to the primary, as soon as there is one. The time during a pause does not count.
+    pub(super) async fn primary(&mut self, port: &Port) -> Result<Box<Server>, Failure> {
+        let (pools, group) = (self.pools.clone(), self.group.clone());
+        loop {
+            pools.until_paused(&group, false).await;
+            tokio::select! {
+                biased;
+                server = self.primary_in_time(port) => return server,
+                () = pools.until_paused(&group, true) => {}
+            }
+        }
+    }
+
+    async fn primary_in_time(&mut self, port: &Port) -> Result<Box<Server>, Failure> {
+        let (mut deadline, mut last) = (port.deadline(), None);
+        while let Some((primary, epoch)) = port.place.primary(deadline).await {
+            let obtained = tokio::select! {
+                biased;
+                obtained = self.obtain(port, &primary.address, Some(epoch), deadline) => obtained,
+                () = port.place.over(epoch) => {
+                    deadline = deadline.max(port.deadline());
+                    continue;
+                }
+            };
+            match obtained {
+                Ok(Some(server)) => return Ok(server),
+                Ok(None) => return Err(self.exhausted(&primary.address, port.wait).into()),
+                Err(Failure::Elsewhere(why)) => {
+                    last = Some(format!("{} is not available: {why}", primary.name))
+                }
+                Err(failure) => return Err(failure),
+            }
+            if Instant::now() + RETRY_BACKOFF >= deadline {
+                break;
+            }
+            sleep_until(Instant::now() + RETRY_BACKOFF).await;
+        }
+        Err(nobody(port, last).into())
+    }
+
+    /// A connection to a standby; `None` if that would take long.
+    pub(super) async fn standby(
+        &mut self,
+        port: &Port,
+        address: &str,
+    ) -> Result<Option<Box<Server>>, Failure> {
+        let obtain = self.obtain(port, address, None, Instant::now() + STANDBY_WAIT);
+        timeout(STANDBY_TIMEOUT, obtain).await.unwrap_or(Ok(None))
+    }
+
+    fn exhausted(&mut self, address: &str, wait: Duration) -> Refusal {
+        let (pool, _) = self.pool(address);
+        pool.counters.count_wait_timeout();
+        let (option, limit) = self.pools.limit_reached(&pool);
+        let (user, wait) = (&self.group.user, wait.as_millis());
+        let text = format!(
+            "all {limit} servers that user \"{user}\" may have are in use; waited {wait} ms"
+        );
+        Refusal::full(text, &format!("Raise {option} in [proxy], or use shorter transactions."))
+    }
+
+    /// A connection to one member; `None` at the deadline.
+    async fn obtain(
+        &mut self,
+        port: &Port,
+        address: &str,
+        epoch: Option<u64>,
+        deadline: Instant,
+    ) -> Result<Option<Box<Server>>, Failure> {
+        let (pool, previous) = self.pool(address);
+        let mut can_open = !(self.keys.are_outdated() && self.pools.has_class(&pool, &self.class));
+        loop {
+            let needs_unused = self.needs_unused && can_open;
+            let request =
+                Request { class: self.class.clone(), epoch, previous, can_open, needs_unused };
+            let until =
+                if can_open { deadline } else { deadline.min(Instant::now() + LOGIN_BACKOFF) };
+            let slot = match timeout_at(until, self.pools.acquire(&pool, request)).await {
+                Ok(Some(Grant::Server(server))) => match server.take_over().await {
+                    Some(server) => return Ok(Some(server)),
+                    None => continue,
+                },
+                Ok(Some(Grant::Slot(slot))) => slot,
+                Err(_) if until < deadline => {
+                    can_open = true;
+                    continue;
+                }
+                Ok(None) | Err(_) => return Ok(None),
+            };
+            let start = self.class.start.clone();
+            let target =
+                Target { reach: &port.reach, address, epoch, start: &start, keys: &self.keys };
+            let mut opened = NewSession::open(target).await;
+            if is_too_many_connections(&opened) && make_room(&self.pools, &pool).await {
+                opened = NewSession::open(target).await;
+            }
+            let is_full = is_too_many_connections(&opened);
+            let failure = match opened.map(|session| Server::new(session, target, slot)) {
+                Ok(server) if server.class == self.class => return Ok(Some(server)),
+                // The defaults of the role or the database have changed since the client logged in.
+                Ok(server) if epoch.is_some() && server.class.objects == self.class.objects => {
+                    self.class = server.class.clone();
+                    return Ok(Some(server));
+                }
+                Ok(server) => {
+                    server.close();
+                    let text =
+                        "the role or the database of this session has been replaced".to_owned();
+                    Refusal { hint: "Connect again.".to_owned(), ..Refusal::over(text) }.into()
+                }
+                Err(failure @ (Failure::Elsewhere(_) | Failure::Gone)) => return Err(failure),
+                Err(failure) => failure,
+            };
+            // An established session does not depend on a later login while it can use an existing connection.
+            if epoch.is_some() && self.pools.has_class(&pool, &self.class) {
+                can_open = false;
+            } else if is_full {
+                return Err(Failure::Elsewhere(failure.to_string()));
+            } else {
+                return Err(failure);
+            }
+        }
+    }
+}

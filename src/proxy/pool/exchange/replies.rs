@@ -1,0 +1,344 @@
+//! The direction from the server to the client.
+
+use std::sync::Arc;
+
+use super::{CopyIn, Exchange, IDLE, Remainder, Request};
+use crate::commit_guard::inspects;
+use crate::frames::{self, HEAD, WHOLE_MAX, message};
+use crate::pool::parameters::APPLICATION_NAME;
+use crate::pool::session_state::{BackendState, SessionState};
+use crate::pool::statements::{Description, Loaded, Statement, result_columns};
+use crate::protocol::{backend as reply, frontend};
+use crate::refusal::field;
+use crate::sql::split_cstring;
+
+/// The fields of PostgreSQL's error for a statement whose result columns have changed. Drivers recognize it by its
+/// routine, and prepare the statement again.
+const RESULT_TYPE_CHANGED: &[u8] =
+    b"SERROR\0VERROR\0C0A000\0Mcached plan must not change result type\0\
+    Fplancache.c\0RRevalidateCachedQuery\0\0";
+
+/// Why the server's replies cannot simply be passed on. The connection is unusable afterwards.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Interruption {
+    /// The server ends the session with this ErrorResponse.
+    Fatal(Vec<u8>),
+    /// The reset has failed with this ErrorResponse, and the server has skipped the client's messages.
+    ResetFailed(Vec<u8>),
+    /// The server has raised one of the errors that the caller wanted to see.
+    Refused,
+    /// A reply does not match the requests.
+    OutOfSync,
+}
+
+impl Exchange {
+    /// Moves the replies in `input` that are meant for the client to `out`, and returns how many bytes are
+    /// consumed. An error with one of the SQLSTATEs in `refusals` interrupts.
+    /// `observe` is shown the messages that the commit guard needs.
+    pub(crate) fn receive(
+        &mut self,
+        input: &[u8],
+        (session, backend): (&mut SessionState, &mut BackendState),
+        (refusals, mut observe): (&[&str], impl FnMut(u8, &[u8])),
+        out: &mut Vec<u8>,
+    ) -> Result<usize, Interruption> {
+        let mut at = self.to_client.advance(input, out);
+        while let Some((tag, length)) =
+            frames::head(&input[at..]).map_err(|_| Interruption::OutOfSync)?
+        {
+            let available = length.min(input.len() - at);
+            let needed = match tag {
+                reply::DATA_ROW | frontend::COPY_DATA => HEAD,
+                reply::ERROR_RESPONSE | reply::NOTICE_RESPONSE => length.min(WHOLE_MAX),
+                reply::FUNCTION_CALL_RESPONSE => HEAD,
+                _ => length,
+            };
+            if available < needed {
+                break;
+            }
+            let body = &input[at + HEAD..at + available];
+            if inspects(tag) && (self.resetting == 0 || tag == reply::ERROR_RESPONSE) {
+                observe(tag, body);
+            }
+            let is_forwarded = match tag {
+                reply::DATA_ROW | frontend::COPY_DATA => self.resetting == 0,
+                reply::PARAMETER_STATUS => {
+                    backend.parameters.update(body);
+                    backend.parameters_changed = true;
+                    false
+                }
+                reply::ERROR_RESPONSE => self.error(body, session, refusals, out)?,
+                _ if self.resetting > 0 => {
+                    self.resetting -= usize::from(tag == reply::COMMAND_COMPLETE);
+                    false
+                }
+                reply::NOTICE_RESPONSE => {
+                    // The client has had the notices of this statement when it prepared it.
+                    !matches!(self.pending.front(), Some(Request::Load(..)))
+                }
+                reply::NOTIFICATION_RESPONSE => true,
+                _ if self.resync.is_some() => self.resynchronize(tag, body, out),
+                _ => self.reply(tag, body, session, backend, out).ok_or(Interruption::OutOfSync)?,
+            };
+            if is_forwarded {
+                out.extend_from_slice(&input[at..at + available]);
+            }
+            self.to_client = Remainder { bytes: length - available, is_dropped: !is_forwarded };
+            at += available;
+        }
+        Ok(at)
+    }
+
+    /// Matches a reply with the oldest request. Returns whether it is for the client; `None` if it does not match.
+    fn reply(
+        &mut self,
+        tag: u8,
+        body: &[u8],
+        session: &mut SessionState,
+        backend: &mut BackendState,
+        out: &mut Vec<u8>,
+    ) -> Option<bool> {
+        let in_query = matches!(self.pending.front()?, Request::Query | Request::FunctionCall);
+        match tag {
+            reply::COMMAND_COMPLETE => {
+                self.copy = None;
+                self.command_complete(split_cstring(body).0, session, backend);
+                if in_query {
+                    return Some(true);
+                }
+            }
+            reply::COPY_IN_RESPONSE => {
+                // The server reads what was sent behind the COPY as part of it, and ignores only Sync.
+                let behind = self.pending.split_off(1);
+                behind.iter().all(|request| matches!(request, Request::Sync)).then_some(())?;
+                self.copy = Some(CopyIn { has_early_sync: !behind.is_empty(), is_done: false });
+                self.in_batch = !in_query;
+                return Some(true);
+            }
+            reply::PARAMETER_DESCRIPTION => {
+                if let Some(Request::Record(name)) = self.pending.front() {
+                    let description =
+                        Description { parameter_types: body.into(), ..Description::default() };
+                    session.statements.get_mut(name)?.description = Some(description);
+                }
+                return Some(matches!(self.pending.front(), Some(Request::Describe)));
+            }
+            reply::READY_FOR_QUERY => {}
+            _ if in_query => return Some(true),
+            reply::PARSE_COMPLETE
+            | reply::BIND_COMPLETE
+            | reply::CLOSE_COMPLETE
+            | reply::ROW_DESCRIPTION
+            | reply::NO_DATA
+            | reply::EMPTY_QUERY_RESPONSE
+            | reply::PORTAL_SUSPENDED => {}
+            // CopyOutResponse and CopyDone, in the course of an Execute.
+            _ => return matches!(self.pending.front(), Some(Request::Execute)).then_some(true),
+        }
+        let is_description = matches!(tag, reply::ROW_DESCRIPTION | reply::NO_DATA);
+        let is_for_client = match (self.pending.pop_front()?, tag) {
+            (Request::Parse(name, source), reply::PARSE_COMPLETE) => {
+                let statement =
+                    source.map(|source| Statement::new(source, session.parameters.clone()));
+                if let Some(statement) = statement.as_ref().filter(|_| !name.is_empty()) {
+                    backend.statements.insert(name.clone(), Loaded::Statement(statement.id));
+                }
+                session.statements.set(&name, statement);
+                true
+            }
+            (Request::Bind, reply::BIND_COMPLETE) => true,
+            (Request::Describe, _) if is_description => true,
+            (
+                Request::Execute,
+                reply::COMMAND_COMPLETE | reply::EMPTY_QUERY_RESPONSE | reply::PORTAL_SUSPENDED,
+            ) => true,
+            (Request::Close(name), reply::CLOSE_COMPLETE) => {
+                if let Some(name) = name {
+                    backend.statements.remove(&name);
+                    session.statements.set(&name, None);
+                }
+                true
+            }
+            (request, reply::READY_FOR_QUERY) if request.ends_batch() => {
+                self.status = *body.first()?;
+                self.observed.touched_and_committed |=
+                    self.status == IDLE && session.trace.is_touched;
+                if matches!(request, Request::Query) && session.statements.get(b"").is_some() {
+                    session.statements.set(b"", None);
+                }
+                let is_for_client = !matches!(request, Request::InternalSync);
+                if is_for_client && backend.parameters_changed {
+                    self.report_parameters(session, backend, out);
+                }
+                if self.pending.is_empty() && !self.in_batch {
+                    session.trace.answered(self.status != IDLE);
+                }
+                is_for_client
+            }
+            (Request::Record(name), _) if is_description => {
+                let description = session.statements.get_mut(&name)?.description.as_mut()?;
+                description.columns = result_columns(body);
+                false
+            }
+            (Request::Load(name, loaded), reply::PARSE_COMPLETE) => {
+                match name.is_empty() {
+                    true => self.has_unnamed = true,
+                    false => _ = backend.statements.insert(name, loaded),
+                }
+                false
+            }
+            (Request::Verify(name), _) if is_description => {
+                if session.statements.get(&name)?.conflicts_with(&result_columns(body)) {
+                    // Until it is closed it counts as a placeholder, so that it is never used.
+                    if let Some(loaded) = backend.statements.get_mut(&name) {
+                        *loaded = Loaded::Placeholder;
+                    }
+                    self.has_unnamed &= !name.is_empty();
+                    self.stale = Some(name);
+                }
+                false
+            }
+            (Request::Exists, _) if is_description => false,
+            (Request::Unload(name), reply::CLOSE_COMPLETE) => {
+                name.and_then(|name| backend.statements.remove(&name));
+                false
+            }
+            _ => return None,
+        };
+        Some(is_for_client)
+    }
+
+    /// Learns from a command tag what the server has really done.
+    fn command_complete(
+        &mut self,
+        tag: &[u8],
+        session: &mut SessionState,
+        backend: &mut BackendState,
+    ) {
+        match tag {
+            [b'S', b'E', b'L', ..] | [b'U', b'P', ..] | b"BEGIN" => {}
+            b"COMMIT" => self.observed.touched_and_committed |= session.trace.is_touched,
+            [b'I', b'N', ..] => self.observed.insert = true,
+            b"DEALLOCATE ALL" | b"DISCARD ALL" => {
+                let names: Vec<Box<[u8]>> = session.statements.names().map(Into::into).collect();
+                names.iter().for_each(|name| session.statements.set(name, None));
+                backend.statements.clear();
+                backend.internal = Default::default();
+                if tag == b"DISCARD ALL" {
+                    (self.observed.reset, session.needs_sequences) = (true, false);
+                }
+            }
+            b"RESET" => self.observed.reset = true,
+            b"LOAD" => session.trace.pinned = Some("it has loaded a library"),
+            // These could have put something else under the name of a statement of the proxy.
+            b"PREPARE" | b"DO" => {
+                backend.internal.distrust();
+                self.observed.ddl |= tag == b"DO";
+            }
+            _ => {
+                let creates = tag.starts_with(b"CREATE ") && !tag.starts_with(b"CREATE TABLE");
+                self.observed.ddl |= creates || tag.starts_with(b"ALTER ");
+            }
+        }
+    }
+
+    /// Tells the client the reported parameters that differ from what it knows.
+    fn report_parameters(
+        &self,
+        session: &mut SessionState,
+        backend: &mut BackendState,
+        out: &mut Vec<u8>,
+    ) {
+        backend.parameters_changed = false;
+        if backend.parameters == *session.parameters {
+            return;
+        }
+        let mut current = backend.parameters.clone();
+        if let Some(name) = self.application_to_restore(session, backend) {
+            current.set(APPLICATION_NAME, name);
+        }
+        current.encode_changes(&session.parameters, out);
+        session.parameters = Arc::new(current);
+    }
+
+    /// The `application_name` of the client's login, if a `RESET` has replaced it with the backend's default.
+    pub(crate) fn application_to_restore<'a>(
+        &self,
+        session: &'a SessionState,
+        backend: &BackendState,
+    ) -> Option<&'a [u8]> {
+        let is_reset = self.observed.reset
+            && backend.parameters.get(APPLICATION_NAME) == backend.default_application;
+        session.login_application.as_deref().filter(|_| is_reset)
+    }
+
+    /// Handles an ErrorResponse, and returns whether it is for the client.
+    fn error(
+        &mut self,
+        body: &[u8],
+        session: &mut SessionState,
+        refusals: &[&str],
+        out: &mut Vec<u8>,
+    ) -> Result<bool, Interruption> {
+        // The body may be truncated, so the terminators are added again.
+        let whole = || match body.ends_with(&[0, 0]) {
+            true => message(reply::ERROR_RESPONSE, body),
+            false => message(
+                reply::ERROR_RESPONSE,
+                &[body.strip_suffix(&[0]).unwrap_or(body), &[0, 0]].concat(),
+            ),
+        };
+        if matches!(field(body, b'V'), Some("FATAL" | "PANIC")) {
+            return Err(Interruption::Fatal(whole()));
+        }
+        if self.resetting > 0 {
+            return Err(Interruption::ResetFailed(whole()));
+        }
+        if field(body, b'C').is_some_and(|code| refusals.contains(&code)) {
+            return Err(Interruption::Refused);
+        }
+        let failed = self.pending.front().ok_or(Interruption::OutOfSync)?;
+        if matches!(failed, Request::Parse(name, _) if name.is_empty()) {
+            session.statements.set(b"", None);
+        }
+        let (is_rejection, ends_batch) = (matches!(failed, Request::Reject), failed.ends_batch());
+        self.stale = None;
+        if self.copy.take().is_some_and(|copy| copy.has_early_sync) {
+            // Only the server knows whether it has read the early Sync as part of the COPY.
+            self.pending.clear();
+            (self.resync, self.resync_due) = (Some(0), true);
+        } else if !ends_batch {
+            let is_sync =
+                |request: &Request| matches!(request, Request::Sync | Request::InternalSync);
+            let sync = self.pending.iter().position(is_sync);
+            self.pending.drain(..sync.unwrap_or(self.pending.len()));
+            if sync.is_none() {
+                self.is_skipping = true;
+                self.in_batch |= !self.is_loading;
+            }
+        }
+        if is_rejection {
+            out.extend(message(reply::ERROR_RESPONSE, RESULT_TYPE_CHANGED));
+        }
+        Ok(!is_rejection)
+    }
+
+    /// Counts ReadyForQuery up to the CloseComplete. All but the last one answer the client.
+    fn resynchronize(&mut self, tag: u8, body: &[u8], out: &mut Vec<u8>) -> bool {
+        match (tag, &mut self.resync) {
+            (reply::READY_FOR_QUERY, Some(count)) => {
+                *count += 1;
+                self.status = body.first().copied().unwrap_or(self.status);
+            }
+            (reply::CLOSE_COMPLETE, Some(count)) => {
+                (1..*count)
+                    .for_each(|_| out.extend(message(reply::READY_FOR_QUERY, &[self.status])));
+                // Otherwise the server would still be waiting for a Sync of the client.
+                self.is_skipping = *count == 1;
+                (self.in_batch, self.resync) = (self.is_skipping, None);
+            }
+            _ => {}
+        }
+        false
+    }
+}

@@ -1,0 +1,323 @@
+//! The direction from the client to the server.
+
+use std::sync::Arc;
+
+use super::{Exchange, Remainder, Request};
+use crate::frames::{self, Broken, HEAD, WHOLE_MAX, message};
+use crate::pool::session_state::{BackendState, SessionState};
+use crate::pool::statements::{Loaded, Reference, Source, references, significant};
+use crate::protocol::frontend;
+use crate::sql::split_cstring;
+use crate::touch::Effect;
+
+/// Maximum length of a Query or Parse that is examined. A longer one is passed on as it arrives, and pins the session.
+pub(crate) const TEXT_MAX: usize = 64 * 1024 * 1024;
+
+/// Why [`Exchange::send`] has stopped.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Stop {
+    /// The next message has not arrived, or not enough of it.
+    NeedsInput,
+    /// The next message has to wait for replies.
+    NeedsReplies,
+    /// The next message is Terminate.
+    Terminate,
+}
+
+/// Whether `available` bytes of a message are enough to handle it.
+pub(crate) fn is_complete(tag: u8, length: usize, available: usize) -> bool {
+    available
+        >= match tag {
+            frontend::QUERY | frontend::PARSE if length <= TEXT_MAX => length,
+            frontend::COPY_DATA => HEAD,
+            _ => length.min(WHOLE_MAX),
+        }
+}
+
+fn statement_message(tag: u8, name: &[u8]) -> Vec<u8> {
+    message(tag, &[b"S", name, b"\0"].concat())
+}
+
+/// What becomes of a client's message.
+enum Action {
+    Forward,
+    Drop,
+    Wait,
+}
+
+/// One message of the client.
+#[derive(Clone, Copy)]
+struct Message<'a> {
+    tag: u8,
+    /// As much of the body as has arrived.
+    body: &'a [u8],
+    is_whole: bool,
+    /// The type of the next message, if it has arrived.
+    next: Option<u8>,
+}
+
+impl Exchange {
+    /// Moves the client's messages from `input` to `out`, and returns how many bytes are consumed. With
+    /// `one_batch`, a new batch or query waits until the previous one is answered.
+    pub(crate) fn send(
+        &mut self,
+        input: &[u8],
+        (session, backend): (&mut SessionState, &mut BackendState),
+        one_batch: bool,
+        out: &mut Vec<u8>,
+    ) -> Result<(usize, Stop), Broken> {
+        let mut at = self.to_server.advance(input, out);
+        if self.to_server.bytes == 0 && std::mem::take(&mut self.resync_due) {
+            out.extend(message(frontend::SYNC, b""));
+            out.extend(message(frontend::CLOSE, b"Pquorate_proxy\0"));
+            self.push_flush(out);
+        }
+        while let Some((tag, length)) = frames::head(&input[at..])? {
+            let available = length.min(input.len() - at);
+            if tag == frontend::TERMINATE {
+                return Ok((at, Stop::Terminate));
+            }
+            if !is_complete(tag, length, available) {
+                break;
+            }
+            let (body, next) = (&input[at + HEAD..at + available], input.get(at + length).copied());
+            let message = Message { tag, body, is_whole: available == length, next };
+            let action = self.admit(message, session, backend, one_batch, out)?;
+            if matches!(action, Action::Wait) {
+                if !self.is_flushed && self.to_server.bytes == 0 {
+                    self.push_flush(out);
+                }
+                return Ok((at, Stop::NeedsReplies));
+            }
+            let is_dropped = matches!(action, Action::Drop);
+            if !is_dropped {
+                out.extend_from_slice(&input[at..at + available]);
+                self.record_types(message, out);
+            }
+            self.to_server = Remainder { bytes: length - available, is_dropped };
+            at += available;
+        }
+        Ok((at, Stop::NeedsInput))
+    }
+
+    fn push_flush(&mut self, out: &mut Vec<u8>) {
+        out.extend(message(frontend::FLUSH, b""));
+        self.is_flushed = true;
+    }
+
+    fn push(&mut self, request: Request) {
+        self.is_flushed = request.ends_batch();
+        self.pending.push_back(request);
+    }
+
+    /// Decides what becomes of a message, and queues its request.
+    fn admit(
+        &mut self,
+        message: Message<'_>,
+        session: &mut SessionState,
+        backend: &mut BackendState,
+        one_batch: bool,
+        out: &mut Vec<u8>,
+    ) -> Result<Action, Broken> {
+        let Message { tag, body, is_whole, .. } = message;
+        let is_copy =
+            matches!(tag, frontend::COPY_DATA | frontend::COPY_DONE | frontend::COPY_FAIL);
+        if self.resync.is_some() {
+            return Ok(Action::Wait);
+        }
+        if let Some(copy) = &mut self.copy {
+            return Ok(match tag {
+                // What follows a COPY is read differently if it fails, so its outcome has to be known first.
+                _ if copy.is_done => Action::Wait,
+                frontend::SYNC | frontend::FLUSH => Action::Drop,
+                frontend::COPY_DATA => Action::Forward,
+                frontend::COPY_DONE | frontend::COPY_FAIL => {
+                    (copy.is_done, self.is_flushed) = (true, false);
+                    Action::Forward
+                }
+                _ => return Err(Broken),
+            });
+        }
+        if is_copy {
+            // Outside a COPY the server ignores these.
+            return Ok(if self.is_running() { Action::Wait } else { Action::Drop });
+        }
+        if tag == frontend::FLUSH {
+            self.is_flushed = true;
+            return Ok(Action::Forward);
+        }
+        if self.is_skipping {
+            let was_loading = std::mem::take(&mut self.is_loading);
+            if tag == frontend::QUERY && was_loading {
+                // The error of the load is the result of this query, and ReadyForQuery has to follow it.
+                out.extend(frames::message(frontend::SYNC, b""));
+                (self.is_skipping, self.in_batch) = (false, false);
+                self.push(Request::Sync);
+                return Ok(Action::Drop);
+            }
+            if tag != frontend::SYNC {
+                self.in_batch = true;
+                return Ok(Action::Drop);
+            }
+            self.is_skipping = false;
+        }
+        if (one_batch && !self.in_batch || self.is_loading) && self.is_running() {
+            return Ok(Action::Wait);
+        }
+        if let Some(name) = self.stale.take() {
+            out.extend(statement_message(frontend::CLOSE, &name));
+            out.extend(statement_message(frontend::DESCRIBE, &name));
+            self.push(Request::Unload(Some(name)));
+            self.push(Request::Reject);
+            return Ok(Action::Wait);
+        }
+        let (first, rest) = split_cstring(body);
+        let (mut used, mut source, mut effect) = (None, None, Effect::default());
+        let mut referenced = Vec::new();
+        match tag {
+            frontend::QUERY => {
+                effect = Effect::of_part(first, is_whole);
+                referenced = references(first, effect);
+            }
+            frontend::PARSE if is_whole => {
+                // Many clients send the same unnamed statement again and again.
+                let known = session.statements.get(b"").filter(|known| known.source.is(rest));
+                let parsed =
+                    known.map_or_else(|| Arc::new(Source::new(rest)), |k| k.source.clone());
+                referenced.clone_from(&parsed.references);
+                if !first.is_empty() {
+                    referenced.push(Reference::Name(significant(first).into()));
+                }
+                source = Some(parsed);
+            }
+            frontend::BIND if !is_whole && !rest.contains(&0) => return Err(Broken),
+            frontend::BIND => used = Some(significant(split_cstring(rest).0)),
+            frontend::DESCRIBE => used = first.strip_prefix(b"S").map(significant),
+            frontend::PARSE
+            | frontend::EXECUTE
+            | frontend::CLOSE
+            | frontend::SYNC
+            | frontend::FUNCTION_CALL => {}
+            _ => return Err(Broken),
+        }
+        if let Some((name, statement)) =
+            used.and_then(|name| Some((name, session.statements.get(name)?)))
+            && !(name.is_empty() && self.has_unnamed)
+        {
+            referenced.clone_from(&statement.source.references);
+            if backend.statements.get(name) != Some(&Loaded::Statement(statement.id)) {
+                referenced.push(Reference::Definition(name.into()));
+            }
+        }
+        if !self.is_loading
+            && !referenced.is_empty()
+            && self.load(&referenced, session, backend, out)
+        {
+            return Ok(Action::Wait);
+        }
+        if std::mem::take(&mut self.is_loading) && !self.in_batch {
+            // Loading has taken a snapshot, which must not become that of the client's transaction.
+            out.extend(frames::message(frontend::SYNC, b""));
+            self.push(Request::InternalSync);
+        }
+        if !is_whole && matches!(tag, frontend::QUERY | frontend::PARSE) {
+            session.trace.pinned = Some("it has sent a statement that is too long to examine");
+        }
+        match (tag, &source) {
+            (frontend::QUERY, _) => session.trace.query(first, effect),
+            (_, Some(source)) => session.trace.parse(first, source.text(), source.effect),
+            _ => session.trace.sent(tag, body, is_whole),
+        }
+        let request = match tag {
+            frontend::QUERY => Request::Query,
+            frontend::PARSE => Request::Parse(significant(first).into(), source),
+            frontend::BIND => Request::Bind,
+            frontend::DESCRIBE => Request::Describe,
+            frontend::EXECUTE => Request::Execute,
+            frontend::CLOSE => {
+                Request::Close(first.strip_prefix(b"S").map(|n| significant(n).into()))
+            }
+            frontend::SYNC => Request::Sync,
+            _ => Request::FunctionCall,
+        };
+        self.has_unnamed |= tag == frontend::QUERY || (tag == frontend::PARSE && first.is_empty());
+        self.has_executed |=
+            matches!(request, Request::Query | Request::Execute | Request::FunctionCall);
+        self.in_batch = !request.ends_batch();
+        self.push(request);
+        Ok(Action::Forward)
+    }
+
+    /// Asks for the types of a statement that may be used again after the client has moved.
+    fn record_types(&mut self, message: Message<'_>, out: &mut Vec<u8>) {
+        if message.tag != frontend::PARSE || !message.is_whole {
+            return;
+        }
+        let name = significant(split_cstring(message.body).0);
+        if !name.is_empty() || message.next != Some(frontend::BIND) {
+            out.extend(statement_message(frontend::DESCRIBE, name));
+            self.push(Request::Record(name.into()));
+        }
+    }
+
+    /// Prepares those of the referenced statements that the backend lacks. Returns whether the client has to wait.
+    fn load(
+        &mut self,
+        referenced: &[Reference],
+        session: &SessionState,
+        backend: &mut BackendState,
+        out: &mut Vec<u8>,
+    ) -> bool {
+        let lists = referenced.contains(&Reference::All);
+        let all = session.statements.names().filter(|_| lists).map(|name| (name, true));
+        let named = referenced.iter().filter_map(|reference| match reference {
+            Reference::Definition(name) => Some((&**name, true)),
+            Reference::Name(name) => Some((&**name, false)),
+            Reference::All => None,
+        });
+        let lacks = |(name, needs_definition): (&[u8], bool)| {
+            let statement = session.statements.get(name)?;
+            let is_loaded = match backend.statements.get(name) {
+                Some(Loaded::Statement(_)) => true,
+                Some(Loaded::Placeholder) => !needs_definition || lists,
+                None => false,
+            };
+            (!is_loaded).then(|| (Box::<[u8]>::from(name), !needs_definition, statement))
+        };
+        let mut missing: Vec<_> =
+            lists.then_some(all).into_iter().flatten().chain(named).filter_map(lacks).collect();
+        missing.sort_by(|a, b| (&a.0, a.1).cmp(&(&b.0, b.1)));
+        missing.dedup_by(|a, b| a.0 == b.0);
+        // What is outstanding may close or deallocate the statement.
+        if !missing.is_empty() && self.is_running() {
+            return true;
+        }
+        if lists {
+            for name in backend.internal.take_names() {
+                out.extend(statement_message(frontend::CLOSE, name.as_bytes()));
+                self.push(Request::Unload(None));
+            }
+        }
+        self.is_loading = !missing.is_empty();
+        // A statement that executes another one is described by that one, which has to come first.
+        missing.sort_by_key(|(_, _, statement)| !statement.source.references.is_empty());
+        for (name, name_only, statement) in missing {
+            if name_only {
+                out.extend(message(frontend::PARSE, &[&name[..], &[0; 4]].concat()));
+                self.push(Request::Load(name, Loaded::Placeholder));
+                continue;
+            }
+            if backend.statements.contains_key(&name) {
+                out.extend(statement_message(frontend::DESCRIBE, &name));
+                out.extend(statement_message(frontend::CLOSE, &name));
+                self.push(Request::Exists);
+                self.push(Request::Unload(Some(name.clone())));
+            }
+            out.extend(statement.encode_parse(&name));
+            out.extend(statement_message(frontend::DESCRIBE, &name));
+            self.push(Request::Load(name.clone(), Loaded::Statement(statement.id)));
+            self.push(Request::Verify(name));
+        }
+        self.is_loading
+    }
+}

@@ -1,0 +1,96 @@
+//! What the pooled clients of one user and database have in common, on all members of a cluster.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::sync::Semaphore;
+use tokio::time::Instant;
+
+use super::catalog::Catalog;
+use super::login::Ticket;
+use super::routing::Verdicts;
+use crate::sessions::lock;
+
+/// Number of logins at a time that are checked on a connection outside the pool.
+const LOGINS_MAX: usize = 2;
+/// How long the group is assumed to use `lastval` after a client has.
+const LASTVAL_MEMORY: Duration = Duration::from_secs(600);
+
+#[derive(Debug)]
+pub(super) struct Group {
+    pub(super) cluster: String,
+    pub(super) user: String,
+    pub(super) database: String,
+    clients: AtomicUsize,
+    /// When a client has last connected or disconnected.
+    last_client: Mutex<Instant>,
+    last_ddl: Mutex<Option<Instant>>,
+    /// When a client has last asked for `lastval` of an earlier transaction.
+    last_lastval: Mutex<Option<Instant>>,
+    pub(super) logins: Semaphore,
+    pub(super) tickets: Mutex<Vec<Ticket>>,
+    pub(super) catalog: Mutex<Option<Arc<Catalog>>>,
+    pub(super) verdicts: Mutex<Verdicts>,
+}
+
+impl Group {
+    pub(super) fn new([cluster, user, database]: [String; 3]) -> Self {
+        Self {
+            cluster,
+            user,
+            database,
+            clients: AtomicUsize::new(0),
+            last_client: Mutex::new(Instant::now()),
+            last_ddl: Mutex::default(),
+            last_lastval: Mutex::default(),
+            logins: Semaphore::new(LOGINS_MAX),
+            tickets: Mutex::default(),
+            catalog: Mutex::default(),
+            verdicts: Mutex::default(),
+        }
+    }
+
+    pub(super) fn clients(&self) -> usize {
+        self.clients.load(Ordering::Relaxed)
+    }
+
+    /// Whether no client has been connected for this long.
+    pub(super) fn is_deserted(&self, time: Duration) -> bool {
+        self.clients() == 0 && lock(&self.last_client).elapsed() >= time
+    }
+
+    pub(super) fn last_ddl(&self) -> Option<Instant> {
+        *lock(&self.last_ddl)
+    }
+
+    pub(super) fn note_ddl(&self) {
+        *lock(&self.last_ddl) = Some(Instant::now());
+    }
+
+    pub(super) fn uses_lastval(&self) -> bool {
+        lock(&self.last_lastval).is_some_and(|at| at.elapsed() < LASTVAL_MEMORY)
+    }
+
+    pub(super) fn note_lastval(&self) {
+        *lock(&self.last_lastval) = Some(Instant::now());
+    }
+}
+
+/// Counts one client of a group for as long as it exists.
+#[derive(Debug)]
+pub(super) struct Membership(pub(super) Arc<Group>);
+
+impl Membership {
+    pub(super) fn new(group: Arc<Group>) -> Self {
+        group.clients.fetch_add(1, Ordering::Relaxed);
+        Self(group)
+    }
+}
+
+impl Drop for Membership {
+    fn drop(&mut self) {
+        *lock(&self.0.last_client) = Instant::now();
+        self.0.clients.fetch_sub(1, Ordering::Relaxed);
+    }
+}

@@ -1,0 +1,378 @@
+//! Asks a backend what its session holds.
+//!
+//! No connection passes to another client without this. It does not matter how the state got there: a trigger, a view
+//! or a default leaves the same traces as a statement. The usual case takes one round trip, for a summary row.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{DefaultHasher, Hasher as _};
+use std::sync::Arc;
+
+use tokio::time::Instant;
+use tracing::warn;
+
+use super::catalog::{self, Catalog};
+use super::group::Group;
+use super::internal::{self, Batch, Error, Internal, Prepared, Results, column};
+use super::server::Server;
+use super::session_state::{Isolation, Mobility, SessionState, Settings};
+use super::statements::{Description, Loaded, Source, Statement, result_columns};
+use crate::prepared;
+use crate::sessions::lock;
+use crate::state::{TRANSACTION_SETTINGS, literal};
+
+/// Number of setting digests that a session remembers.
+const DIGESTS_MAX: usize = 4;
+
+/// The settings whose values are compared at each inspection. Reading `pg_settings` takes ten times as long.
+const WATCHED_SETTINGS: &str = "SELECT name FROM pg_catalog.pg_show_all_settings() \
+    WHERE context OPERATOR(pg_catalog.=) 'user' OR name OPERATOR(pg_catalog.=) 'session_replication_role'";
+
+/// `{watched}` stands for an array of those names.
+const SUMMARY: &str = "SELECT \
+    (SELECT pg_catalog.string_agg(pg_catalog.current_setting(n, true), E'\\n') \
+       FROM (SELECT pg_catalog.unnest({watched}::pg_catalog.text[])) s(n)), \
+    pg_catalog.pg_my_temp_schema(), \
+    EXISTS (SELECT FROM pg_catalog.pg_lock_status() WHERE locktype OPERATOR(pg_catalog.=) 'advisory' \
+       AND pid OPERATOR(pg_catalog.=) pg_catalog.pg_backend_pid()), \
+    (SELECT name FROM pg_catalog.pg_cursor() WHERE is_holdable LIMIT 1), \
+    EXISTS (SELECT pg_catalog.pg_listening_channels()), \
+    (SELECT pg_catalog.sum(CASE WHEN from_sql THEN 1000000 ELSE 1 END) FROM pg_catalog.pg_prepared_statement() \
+       WHERE from_sql OR NOT pg_catalog.starts_with(name, 'quorate_proxy_')), \
+    ARRAY(SELECT oid FROM pg_catalog.pg_extension), \
+    pg_catalog.current_setting('role'), \
+    pg_catalog.current_setting('default_transaction_isolation')";
+
+/// Columns of [`SUMMARY`].
+mod summary {
+    pub(super) const SETTINGS: usize = 0;
+    pub(super) const TEMP_SCHEMA: usize = 1;
+    pub(super) const ADVISORY_LOCK: usize = 2;
+    pub(super) const CURSOR: usize = 3;
+    pub(super) const LISTENS: usize = 4;
+    /// Equals the number of statements unless one was prepared by SQL.
+    pub(super) const STATEMENTS: usize = 5;
+    pub(super) const EXTENSIONS: usize = 6;
+    pub(super) const ROLE: usize = 7;
+    pub(super) const ISOLATION: usize = 8;
+}
+
+const GET: &str = "SELECT pg_catalog.current_setting($1, true)";
+/// The session's settings, and those with a dot that are not custom because a library defines them.
+const SETTINGS: &str = "SELECT name, setting, source, context FROM pg_catalog.pg_show_all_settings() \
+    WHERE source OPERATOR(pg_catalog.=) 'session' OR name OPERATOR(pg_catalog.~~) '%.%'";
+/// Every object in a schema depends on it, whatever its kind.
+const TEMPORARY: &str = "SELECT pg_catalog.pg_describe_object(classid, objid, 0) FROM pg_catalog.pg_depend \
+    WHERE refclassid OPERATOR(pg_catalog.=) 'pg_catalog.pg_namespace'::pg_catalog.regclass \
+    AND refobjid OPERATOR(pg_catalog.=) pg_catalog.pg_my_temp_schema() LIMIT 1";
+const CHANNELS: &str = "SELECT pg_catalog.pg_listening_channels()";
+const STATEMENTS: &str = "SELECT name, CASE WHEN from_sql THEN statement END, \
+    pg_catalog.date_part('epoch', prepare_time) FROM pg_catalog.pg_prepared_statement() \
+    WHERE from_sql OR NOT pg_catalog.starts_with(name, 'quorate_proxy_')";
+/// Settings for catalog queries that are too long to qualify. They end with the transaction.
+const CATALOG_SETTINGS: &str = "SELECT pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', true), \
+    pg_catalog.set_config('jit', 'off', true), pg_catalog.set_config('statement_timeout', '0', true)";
+
+/// Starts a transaction for catalog queries without qualified names.
+pub(super) fn begin_catalog_query(prepared: &mut Prepared) -> Batch {
+    let mut batch = Batch::default();
+    batch.begin(prepared);
+    batch.execute(prepared, Internal::Once, CATALOG_SETTINGS, &[]);
+    batch
+}
+
+/// One inspection.
+pub(super) struct Inspection<'a> {
+    pub(super) server: &'a mut Server,
+    pub(super) session: &'a mut SessionState,
+    pub(super) group: &'a Group,
+    pub(super) stateless_extensions: &'a [String],
+    /// The client has left, so its settings need not be saved.
+    pub(super) is_final: bool,
+    /// Receives the notifications that arrive in the meantime.
+    pub(super) for_client: &'a mut Vec<u8>,
+}
+
+impl Inspection<'_> {
+    /// Brings the session's state up to date, and decides whether it can move and whether the connection can be
+    /// reused. The caller sets the deadline.
+    pub(super) async fn run(&mut self) -> Result<(), Error> {
+        let sql = self.summary_sql().await?;
+        let mut catalog = lock(&self.group.catalog).clone();
+        let (names, results, first) = loop {
+            let known = catalog.iter().flat_map(|catalog| &catalog.setting_names);
+            let names: BTreeSet<String> =
+                self.session.trace.names.iter().chain(known).cloned().collect();
+            let (mut batch, prepared) = (Batch::default(), &mut self.server.backend.internal);
+            batch.begin(prepared);
+            let first = batch.execute(prepared, Internal::Summary, &sql, &[]);
+            names.iter().for_each(|name| {
+                _ = batch.execute(prepared, Internal::Get, GET, &[name.as_bytes()])
+            });
+            let check = catalog.as_ref().and_then(|catalog| catalog.connection_check.clone());
+            check.iter().for_each(|check| _ = batch.execute(prepared, Internal::Once, check, &[]));
+            let results = self.commit(batch).await?;
+            let extensions = results.value(first, summary::EXTENSIONS).unwrap_or_default();
+            if catalog
+                .as_ref()
+                .is_some_and(|known| known.is_current(extensions, self.group.last_ddl()))
+            {
+                break (names, results, first);
+            }
+            let scanned = self.scan(extensions).await?;
+            let is_covered =
+                scanned.connection_check == check && scanned.setting_names.is_subset(&names);
+            catalog = Some(scanned);
+            if is_covered {
+                break (names, results, first);
+            }
+        };
+        let value = |column| results.value(first, column).unwrap_or_default();
+        let with_value = |(i, name): (usize, String)| {
+            Some((name.into_bytes(), results.value(first + 1 + i, 0)?.to_vec()))
+        };
+        let custom: Settings = names.into_iter().enumerate().filter_map(with_value).collect();
+        self.session
+            .trace
+            .names
+            .confirm(|name| custom.iter().any(|(set, _)| set == name.as_bytes()));
+        self.session.isolation = Isolation::parse(value(summary::ISOLATION));
+        let role = value(summary::ROLE);
+        self.session.role = (role != self.server.initial_role).then(|| role.to_vec());
+
+        let mut pin = self.details(&results, first, custom).await?;
+        let has_notice = |text: &str| results.notices.iter().any(|notice| notice == text);
+        let backend = &self.server.backend;
+        if let Some(cursor) = results.value(first, summary::CURSOR) {
+            pin = Some(format!("it has the cursor {}", String::from_utf8_lossy(cursor)));
+        }
+        let reasons = [
+            (value(summary::ADVISORY_LOCK) == b"t", "it holds an advisory lock"),
+            (has_notice(catalog::HAS_DBLINK), "it has a dblink connection"),
+            (
+                backend.parameters.get("session_authorization") != self.server.initial_user,
+                "it has another SESSION AUTHORIZATION than it logged in with",
+            ),
+        ];
+        let reason = reasons.into_iter().find_map(|(holds, reason)| holds.then_some(reason));
+        let pin = pin.or_else(|| reason.or(self.session.trace.pinned).map(str::to_owned));
+        self.server.is_tainted |= has_notice(catalog::HAS_REMOTE)
+            || catalog.is_some_and(|catalog| !catalog.stateful.is_empty());
+        let session = &mut *self.session;
+        session.trace.keep(|name| session.statements.get(name).is_some());
+        let is_sticky = !session.channels.is_empty()
+            || session.needs_sequences
+            || session.trace.is_seeded
+            || session.statements.depend_on_parse_time(&session.parameters);
+        session.mobility = match pin {
+            Some(reason) => Mobility::Pinned(reason),
+            None if is_sticky => Mobility::Sticky,
+            None => Mobility::Free,
+        };
+        Ok(())
+    }
+
+    async fn commit(&mut self, mut batch: Batch) -> Result<Results, Error> {
+        let Server { wire, backend, .. } = self.server;
+        batch.commit(&mut backend.internal);
+        internal::run(wire, backend, batch, self.for_client).await
+    }
+
+    async fn summary_sql(&mut self) -> Result<Arc<str>, Error> {
+        if let Some(sql) = &self.server.summary_sql {
+            return Ok(sql.clone());
+        }
+        let (mut batch, prepared) = (Batch::default(), &mut self.server.backend.internal);
+        batch.begin(prepared);
+        let listed = batch.execute(prepared, Internal::Once, WATCHED_SETTINGS, &[]);
+        let results = self.commit(batch).await?;
+        let names = results.rows(listed).iter().map(|row| String::from_utf8_lossy(column(row, 0)));
+        // Which libraries are loaded differs between backends, and so would the digests.
+        let is_builtin = |name: &str| !name.contains('.') && !TRANSACTION_SETTINGS.contains(&name);
+        let names: Vec<_> = names.filter(|name| is_builtin(name)).collect();
+        let sql = SUMMARY.replace("{watched}", &literal(&format!("{{{}}}", names.join(","))));
+        Ok(self.server.summary_sql.insert(sql.into()).clone())
+    }
+
+    async fn scan(&mut self, extensions: &[u8]) -> Result<Arc<Catalog>, Error> {
+        let (started, prepared) = (Instant::now(), &mut self.server.backend.internal);
+        let mut batch = begin_catalog_query(prepared);
+        let scan = batch.execute(prepared, Internal::Once, catalog::SCAN, &[]);
+        let results = self.commit(batch).await?;
+        let scanned = Arc::new(Catalog::new(
+            results.rows(scan),
+            extensions,
+            started,
+            self.stateless_extensions,
+        ));
+        let previous = lock(&self.group.catalog).replace(scanned.clone());
+        if !scanned.stateful.is_empty()
+            && previous.is_none_or(|known| known.stateful != scanned.stateful)
+        {
+            warn!(
+                database = ?self.group.database,
+                extensions = ?scanned.stateful,
+                "server connections are closed instead of shared, because these extensions may keep session state; \
+                 if they do not, list them in assume_stateless_extensions"
+            );
+        }
+        Ok(scanned)
+    }
+
+    /// Reads what the summary shows to exist or to have changed. Returns a reason to pin the session.
+    async fn details(
+        &mut self,
+        summary: &Results,
+        row: usize,
+        custom: Settings,
+    ) -> Result<Option<String>, Error> {
+        let value = |column| summary.value(row, column).unwrap_or_default();
+        let (session, backend) = (&mut *self.session, &mut self.server.backend);
+        let mut hasher = DefaultHasher::new();
+        hasher.write(value(summary::SETTINGS));
+        // A name with a dot is either custom, or defined by a library and listed. That is checked when it appears.
+        let is_custom =
+            |name: &[u8]| session.custom_settings.iter().any(|(known, _)| known == name);
+        for (name, value) in custom.iter().filter(|(name, _)| !is_custom(name)) {
+            hasher.write(name);
+            hasher.write(value);
+        }
+        let digest = hasher.finish();
+        let settings_changed = !self.is_final
+            && (std::mem::take(&mut session.trace.names.saw_builtin)
+                || !session.digests.contains(&digest));
+        let statement_count =
+            str::from_utf8(value(summary::STATEMENTS)).ok().and_then(|n| n.parse().ok());
+        let wanted = [
+            (settings_changed, Internal::Settings, SETTINGS),
+            (value(summary::TEMP_SCHEMA) != b"0", Internal::Temporary, TEMPORARY),
+            (value(summary::LISTENS) == b"t", Internal::Channels, CHANNELS),
+            (
+                statement_count.unwrap_or(0) != backend.statements.len(),
+                Internal::Statements,
+                STATEMENTS,
+            ),
+        ];
+        session.channels.clear();
+        if !settings_changed {
+            session.custom_settings =
+                custom.iter().filter(|(name, _)| is_custom(name)).cloned().collect();
+        }
+        if wanted.iter().all(|(is_wanted, ..)| !is_wanted) {
+            return Ok(None);
+        }
+        let mut batch = Batch::default();
+        batch.begin(&mut backend.internal);
+        let [settings, temporary, channels, statements] =
+            wanted.map(|(is_wanted, statement, sql)| {
+                is_wanted.then(|| batch.execute(&mut backend.internal, statement, sql, &[]))
+            });
+        let results = self.commit(batch).await?;
+        let mut pin = None;
+        if let Some(settings) = settings {
+            pin = self.update_settings(&results, settings, custom, digest);
+        }
+        if let Some(object) = temporary.and_then(|temporary| results.value(temporary, 0)) {
+            pin = Some(format!("it has the temporary {}", String::from_utf8_lossy(object)));
+        }
+        for channel in channels.iter().flat_map(|channels| results.rows(*channels)) {
+            if str::from_utf8(column(channel, 0)).is_err() {
+                pin = Some("it listens on a channel whose name is not in UTF-8".to_owned());
+            }
+            self.session.channels.push(column(channel, 0).to_vec());
+        }
+        if let Some(statements) = statements {
+            pin = self.update_statements(&results, statements).await?.or(pin);
+        }
+        Ok(pin)
+    }
+
+    fn update_settings(
+        &mut self,
+        results: &Results,
+        command: usize,
+        mut custom: Settings,
+        digest: u64,
+    ) -> Option<String> {
+        let rows = results.rows(command);
+        custom
+            .retain(|(name, _)| !rows.iter().any(|row| column(row, 0).eq_ignore_ascii_case(name)));
+        let is_of_session = |row: &&_| {
+            column(row, 2) == b"session"
+                && !TRANSACTION_SETTINGS.iter().any(|name| name.as_bytes() == column(row, 0))
+        };
+        let rows = rows.iter().filter(is_of_session);
+        let settings: Settings =
+            rows.clone().map(|row| (column(row, 0).to_vec(), column(row, 1).to_vec())).collect();
+        let session = &mut *self.session;
+        if settings != session.settings || session.digests.len() >= DIGESTS_MAX {
+            session.digests.clear();
+        }
+        (session.settings, session.custom_settings) = (settings, custom);
+        // A SECURITY DEFINER function, or another role, can set what the user could not set again.
+        let privileged =
+            rows.filter(|_| !self.server.is_superuser).find(|row| column(row, 3) != b"user");
+        if privileged.is_none() {
+            session.digests.push(digest);
+        }
+        privileged.map(|row| {
+            format!("it has changed the setting {}", String::from_utf8_lossy(column(row, 0)))
+        })
+    }
+
+    /// Takes over what SQL commands have done to the prepared statements.
+    async fn update_statements(
+        &mut self,
+        results: &Results,
+        command: usize,
+    ) -> Result<Option<String>, Error> {
+        let present: BTreeMap<_, _> =
+            results.rows(command).iter().map(|row| (column(row, 0), row)).collect();
+        let statements = &mut self.session.statements;
+        self.server.backend.statements.retain(|name, _| {
+            if !present.contains_key(&**name) {
+                statements.set(name, None);
+            }
+            present.contains_key(&**name)
+        });
+        let (mut new, mut batch) = (Vec::new(), Batch::default());
+        batch.begin(&mut self.server.backend.internal);
+        for (name, row) in present {
+            let prepare_time = Some(column(row, 2).to_vec());
+            let is_from_sql = !column(row, 1).is_empty();
+            if statements
+                .get(name)
+                .is_some_and(|known| !is_from_sql || known.prepare_time == prepare_time)
+            {
+                continue;
+            }
+            let query = str::from_utf8(column(row, 1)).ok().zip(str::from_utf8(name).ok());
+            let query = query.and_then(|(text, name)| prepared::query(text, name));
+            let Some(query) = query.filter(|_| !name.starts_with(b"quorate_proxy_")) else {
+                let name = String::from_utf8_lossy(name);
+                return Ok(Some(format!(
+                    "its statement {name} cannot be told from what was sent with it: send PREPARE by itself"
+                )));
+            };
+            let source = Arc::new(Source::new(&[query.as_bytes(), &[0; 3]].concat()));
+            let mut statement = Statement::new(source, self.session.parameters.clone());
+            statement.prepare_time = prepare_time;
+            batch.describe(name);
+            new.push((name, statement));
+        }
+        if new.is_empty() {
+            return Ok(None);
+        }
+        let described = self.commit(batch).await?;
+        for ((name, mut statement), types) in
+            new.into_iter().zip(described.descriptions.chunks_exact(2))
+        {
+            let (parameter_types, columns) =
+                (types[0].as_slice().into(), result_columns(&types[1]));
+            statement.description = Some(Description { parameter_types, columns });
+            self.server.backend.statements.insert(name.into(), Loaded::Statement(statement.id));
+            self.session.trace.parse(name, statement.source.text(), statement.source.effect);
+            self.session.statements.set(name, Some(statement));
+        }
+        Ok(None)
+    }
+}

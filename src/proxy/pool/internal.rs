@@ -1,0 +1,226 @@
+//! The proxy's own statements on pooled connections.
+//!
+//! They are prepared under names of their own, which leaves the client's unnamed statement alone and saves planning
+//! them at every handoff. They run with the client's settings, so every name in them is qualified.
+
+use crate::frames::{HEAD, message};
+use crate::login::{Failure, columns, gone};
+use crate::pool::exchange::IDLE;
+use crate::pool::session_state::BackendState;
+use crate::protocol::{backend as reply, frontend};
+use crate::refusal::field;
+use crate::relay::Row;
+use crate::wire::Wire;
+
+/// Maximum length of a reply. A row can hold the text of a prepared statement.
+const REPLY_MAX: usize = 128 * 1024 * 1024;
+
+/// The statements that stay prepared.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Internal {
+    Begin,
+    Commit,
+    Rollback,
+    ResetAll,
+    ResetRole,
+    DiscardSequences,
+    Seed,
+    Set,
+    Get,
+    Summary,
+    Settings,
+    Temporary,
+    Channels,
+    Statements,
+    StandbyCheck,
+    /// Any statement that is prepared again for each use.
+    Once,
+}
+
+fn name(number: u32) -> String {
+    format!("quorate_proxy_{number}")
+}
+
+/// Which of them a backend has, as bit sets.
+#[derive(Debug, Default, Clone, Copy)]
+pub(super) struct Prepared {
+    /// The name may be taken.
+    present: u32,
+    /// The statement is known to be there.
+    usable: u32,
+}
+
+impl Prepared {
+    /// Has each statement prepared again before its next use.
+    pub(super) fn distrust(&mut self) {
+        self.usable = 0;
+    }
+
+    /// Returns the names that may be taken, for the caller to close.
+    pub(super) fn take_names(&mut self) -> impl Iterator<Item = String> + use<> {
+        let present = std::mem::take(self).present;
+        (0..u32::BITS).filter(move |number| present & 1 << number != 0).map(name)
+    }
+}
+
+/// Messages that run internal statements, without a Sync.
+#[derive(Debug, Default)]
+pub(super) struct Batch {
+    pub(super) messages: Vec<u8>,
+    /// The number of CommandComplete messages that the server will send.
+    pub(super) commands: usize,
+}
+
+impl Batch {
+    /// Starts a transaction that neither the client's default isolation level nor a standby can get in the way of.
+    pub(super) fn begin(&mut self, prepared: &mut Prepared) {
+        self.execute(prepared, Internal::Begin, "BEGIN ISOLATION LEVEL READ COMMITTED", &[]);
+    }
+
+    pub(super) fn commit(&mut self, prepared: &mut Prepared) {
+        self.execute(prepared, Internal::Commit, "COMMIT", &[]);
+    }
+
+    /// Adds a statement, and returns its index among the results.
+    pub(super) fn execute(
+        &mut self,
+        prepared: &mut Prepared,
+        statement: Internal,
+        sql: &str,
+        parameters: &[&[u8]],
+    ) -> usize {
+        let (name, bit) = (name(statement as u32), 1 << statement as u32);
+        if prepared.usable & bit == 0 || statement == Internal::Once {
+            self.close(name.as_bytes());
+            self.push(frontend::PARSE, &[name.as_bytes(), b"\0", sql.as_bytes(), b"\0\0\0"]);
+            prepared.present |= bit;
+            prepared.usable |= bit;
+        }
+        let mut values = (parameters.len() as u16).to_be_bytes().to_vec();
+        for value in parameters {
+            values.extend((value.len() as u32).to_be_bytes());
+            values.extend_from_slice(value);
+        }
+        self.push(frontend::BIND, &[b"\0", name.as_bytes(), b"\0\0\0", &values, b"\0\0"]);
+        self.push(frontend::EXECUTE, &[&[0; 5]]);
+        self.commands += 1;
+        self.commands - 1
+    }
+
+    /// Closes a statement, which need not exist.
+    pub(super) fn close(&mut self, name: &[u8]) {
+        self.push(frontend::CLOSE, &[b"S", name, b"\0"]);
+    }
+
+    /// Asks for the types of a statement.
+    pub(super) fn describe(&mut self, name: &[u8]) {
+        self.push(frontend::DESCRIBE, &[b"S", name, b"\0"]);
+    }
+
+    fn push(&mut self, tag: u8, parts: &[&[u8]]) {
+        let length = 4 + parts.iter().map(|part| part.len()).sum::<usize>();
+        self.messages.push(tag);
+        self.messages.extend((length as u32).to_be_bytes());
+        parts.iter().for_each(|part| self.messages.extend_from_slice(part));
+    }
+}
+
+/// The replies to a batch.
+#[derive(Debug, Default)]
+pub(super) struct Results {
+    /// The rows of each command.
+    commands: Vec<Vec<Row>>,
+    /// The bodies of ParameterDescription and of RowDescription or NoData, in turns.
+    pub(super) descriptions: Vec<Vec<u8>>,
+    /// The texts of notices.
+    pub(super) notices: Vec<String>,
+}
+
+impl Results {
+    pub(super) fn rows(&self, command: usize) -> &[Row] {
+        self.commands.get(command).map_or(&[], |rows| rows)
+    }
+
+    /// A column of a command's first row; `None` for NULL.
+    pub(super) fn value(&self, command: usize, column: usize) -> Option<&[u8]> {
+        self.rows(command).first()?.get(column)?.as_deref()
+    }
+}
+
+/// A column of a row; empty for NULL.
+pub(super) fn column(row: &Row, index: usize) -> &[u8] {
+    row.get(index).and_then(Option::as_deref).unwrap_or_default()
+}
+
+/// Why a batch has no results.
+#[derive(Debug)]
+pub(super) enum Error {
+    /// A statement has failed with this ErrorResponse. The connection is idle again.
+    Statement(Vec<u8>),
+    /// The connection is unusable. [`Failure::Words`] has the server's last error.
+    Connection(Failure),
+}
+
+/// Runs a batch on a connection that has nothing outstanding. Notifications are appended to `for_client`. The caller
+/// sets the deadline.
+pub(super) async fn run(
+    wire: &mut Wire,
+    backend: &mut BackendState,
+    batch: Batch,
+    for_client: &mut Vec<u8>,
+) -> Result<Results, Error> {
+    let (results, error, mut status) = round_trip(wire, backend, batch, for_client).await?;
+    let Some(error) = error else { return Ok(results) };
+    // ROLLBACK itself can run into the client's statement_timeout.
+    for _ in 0..3 {
+        backend.internal.distrust();
+        if status == IDLE {
+            return Err(Error::Statement(error));
+        }
+        let mut rollback = Batch::default();
+        rollback.execute(&mut backend.internal, Internal::Rollback, "ROLLBACK", &[]);
+        status = round_trip(wire, backend, rollback, for_client).await?.2;
+    }
+    Err(Error::Connection(Failure::Elsewhere("it does not roll back".to_owned())))
+}
+
+async fn round_trip(
+    wire: &mut Wire,
+    backend: &mut BackendState,
+    mut batch: Batch,
+    for_client: &mut Vec<u8>,
+) -> Result<(Results, Option<Vec<u8>>, u8), Error> {
+    let lost = |error| Error::Connection(gone(error));
+    batch.messages.extend(message(frontend::SYNC, b""));
+    wire.send(&batch.messages).await.map_err(lost)?;
+    let (mut results, mut rows, mut error) = (Results::default(), Vec::new(), None);
+    loop {
+        let (tag, whole) = wire.message_within(REPLY_MAX).await.map_err(lost)?;
+        let body = &whole[HEAD..];
+        match tag {
+            reply::READY_FOR_QUERY => {
+                return Ok((results, error, body.first().copied().unwrap_or(IDLE)));
+            }
+            reply::ERROR_RESPONSE if matches!(field(body, b'V'), Some("FATAL" | "PANIC")) => {
+                return Err(Error::Connection(Failure::Words(whole)));
+            }
+            reply::ERROR_RESPONSE => error = Some(whole),
+            reply::DATA_ROW => {
+                rows.push(
+                    columns(body).into_iter().map(|value| value.map(<[u8]>::to_vec)).collect(),
+                );
+            }
+            reply::COMMAND_COMPLETE => results.commands.push(std::mem::take(&mut rows)),
+            reply::PARAMETER_DESCRIPTION | reply::ROW_DESCRIPTION | reply::NO_DATA => {
+                results.descriptions.push(body.to_vec());
+            }
+            reply::NOTICE_RESPONSE => results.notices.extend(field(body, b'M').map(str::to_owned)),
+            reply::NOTIFICATION_RESPONSE => for_client.extend(whole),
+            reply::PARAMETER_STATUS => {
+                backend.parameters.update(body);
+                backend.parameters_changed = true;
+            }
+            _ => {}
+        }
+    }
+}

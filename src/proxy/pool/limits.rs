@@ -1,0 +1,63 @@
+//! The configured limits that apply to one pool.
+
+use super::group::Group;
+use crate::settings::{PoolOverride, PoolSettings};
+
+/// A limit on the connections of several pools together, at one member.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct SharedLimit {
+    /// The option that sets it.
+    pub(super) option: &'static str,
+    /// `None` stands for every user.
+    user: Option<String>,
+    /// `None` stands for every database.
+    database: Option<String>,
+    pub(super) max: usize,
+}
+
+impl SharedLimit {
+    pub(super) fn covers(&self, group: &Group) -> bool {
+        matches(self.user.as_deref(), self.database.as_deref(), group)
+    }
+}
+
+/// Whether a group has this user and this database, where `None` stands for any.
+pub(super) fn matches(user: Option<&str>, database: Option<&str>, group: &Group) -> bool {
+    user.is_none_or(|user| user == group.user) && database.is_none_or(|name| name == group.database)
+}
+
+#[derive(Debug)]
+pub(super) struct Limits {
+    pub(super) size: usize,
+    pub(super) pinned_max: usize,
+    pub(super) shared: Vec<SharedLimit>,
+}
+
+impl Limits {
+    pub(super) fn new(pool_size: usize, settings: &PoolSettings, group: &Group) -> Self {
+        let applies = |o: &&PoolOverride| matches(o.user.as_deref(), o.database.as_deref(), group);
+        let overrides = || settings.overrides.iter().filter(applies);
+        let general = [
+            ("servers_max", None, None, settings.servers_max),
+            ("user_servers_max", Some(&group.user), None, settings.user_servers_max),
+            ("database_servers_max", None, Some(&group.database), settings.database_servers_max),
+        ];
+        let particular = overrides().map(|o| {
+            ("servers_max of [[proxy.pool]]", o.user.as_ref(), o.database.as_ref(), o.servers_max)
+        });
+        let shared =
+            general.into_iter().chain(particular).filter_map(|(option, user, database, max)| {
+                Some(SharedLimit {
+                    option,
+                    user: user.cloned(),
+                    database: database.cloned(),
+                    max: max?,
+                })
+            });
+        Self {
+            size: overrides().find_map(|o| o.pool_size).unwrap_or(pool_size),
+            pinned_max: overrides().find_map(|o| o.pinned_max).unwrap_or(settings.pinned_max),
+            shared: shared.collect(),
+        }
+    }
+}

@@ -1,0 +1,69 @@
+//! The run-time parameters that a server reports with ParameterStatus.
+
+use std::collections::BTreeMap;
+
+use crate::frames::{self, HEAD, message};
+use crate::protocol::backend;
+use crate::sql::split_cstring;
+
+/// Reported parameters that decide how the constants in a statement are read.
+const AFFECT_CONSTANTS: [&str; 5] =
+    ["TimeZone", "DateStyle", "IntervalStyle", "client_encoding", "standard_conforming_strings"];
+
+pub(super) const APPLICATION_NAME: &str = "application_name";
+
+/// The latest value of each reported parameter.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Parameters(BTreeMap<Box<[u8]>, Box<[u8]>>);
+
+impl Parameters {
+    /// Collects the ParameterStatus messages of a login.
+    pub(super) fn from_messages(mut messages: &[u8]) -> Self {
+        let mut parameters = Self::default();
+        while let Ok(Some((tag, length))) = frames::head(messages) {
+            let Some((whole, rest)) = messages.split_at_checked(length) else { break };
+            if tag == backend::PARAMETER_STATUS {
+                parameters.update(&whole[HEAD..]);
+            }
+            messages = rest;
+        }
+        parameters
+    }
+
+    /// Applies the body of a ParameterStatus message.
+    pub(super) fn update(&mut self, body: &[u8]) {
+        let (name, rest) = split_cstring(body);
+        self.0.insert(name.into(), split_cstring(rest).0.into());
+    }
+
+    pub(super) fn set(&mut self, name: &str, value: &[u8]) {
+        self.0.insert(name.as_bytes().into(), value.into());
+    }
+
+    /// The value of a parameter; empty if it was not reported.
+    pub(super) fn get(&self, name: &str) -> &[u8] {
+        self.0.get(name.as_bytes()).map_or(&[], |value| value)
+    }
+
+    /// The server's major version.
+    pub(super) fn major_version(&self) -> u32 {
+        let digits = self.get("server_version").iter().take_while(|b| b.is_ascii_digit()).take(4);
+        digits.fold(0, |number, digit| number * 10 + u32::from(digit - b'0'))
+    }
+
+    /// Appends a ParameterStatus message for each value that differs from `known`.
+    pub(super) fn encode_changes(&self, known: &Self, out: &mut Vec<u8>) {
+        for (name, value) in self.0.iter().filter(|(name, value)| known.0.get(*name) != Some(value))
+        {
+            out.extend(message(
+                backend::PARAMETER_STATUS,
+                &[name, &b"\0"[..], value, b"\0"].concat(),
+            ));
+        }
+    }
+
+    /// Whether a constant in a statement means the same under both sets of values.
+    pub(super) fn read_constants_alike(&self, other: &Self) -> bool {
+        AFFECT_CONSTANTS.iter().all(|name| self.get(name) == other.get(name))
+    }
+}

@@ -1,0 +1,98 @@
+//! Turns a backend's session into that of another client.
+//!
+//! [`super::inspect`] has shown that the previous client left nothing that a reset cannot remove. The reset itself is
+//! unconditional: it does not depend on what the proxy believes the previous client has set.
+
+use super::internal::{Batch, Internal};
+use super::session_state::{BackendState, SessionState};
+use super::statements::Loaded;
+use crate::state::identifier;
+
+/// Who has used a backend last.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Previous {
+    Nobody,
+    /// The same client, which has not used another connection to this member since. Its statements and sequence
+    /// values are still current.
+    SameClient,
+    OtherClient,
+}
+
+const SET: &str = "SELECT pg_catalog.set_config($1, $2, false)";
+const RESET_ROLE: &str = "SELECT pg_catalog.set_config('role', NULL, false)";
+
+/// The statements that reset a backend and give it a client's state; empty if there is nothing to do.
+///
+/// They commit before the client's first statement runs, so its failure cannot undo them. They have no Sync, so
+/// that the server skips the client's first batch if they fail.
+pub(super) fn handoff(
+    session: &SessionState,
+    backend: &mut BackendState,
+    previous: Previous,
+) -> Batch {
+    let mut batch = Batch::default();
+    let has_state = !session.settings.is_empty()
+        || !session.custom_settings.is_empty()
+        || session.role.is_some()
+        || !session.channels.is_empty();
+    if previous == Previous::Nobody && !has_state {
+        return batch;
+    }
+    backend.statements.retain(|name, loaded| {
+        let own = session.statements.get(name).map(|statement| Loaded::Statement(statement.id));
+        let is_kept = previous == Previous::SameClient && own == Some(*loaded);
+        if !is_kept {
+            batch.close(name);
+        }
+        is_kept
+    });
+    batch.close(b"");
+    let prepared = &mut backend.internal;
+    batch.begin(prepared);
+    if previous != Previous::Nobody {
+        batch.execute(prepared, Internal::ResetAll, "RESET ALL", &[]);
+        batch.execute(prepared, Internal::ResetRole, RESET_ROLE, &[]);
+    }
+    if previous == Previous::OtherClient {
+        batch.execute(prepared, Internal::DiscardSequences, "DISCARD SEQUENCES", &[]);
+        let seed = format!("{:e}", random_seed());
+        batch.execute(
+            prepared,
+            Internal::Seed,
+            "SELECT pg_catalog.setseed($1)",
+            &[seed.as_bytes()],
+        );
+    }
+    // The encoding comes first, because the other values are in it.
+    let (encoding, others): (Vec<_>, Vec<_>) =
+        session.settings.iter().partition(|(name, _)| name == b"client_encoding");
+    for (name, value) in encoding.into_iter().chain(others).chain(&session.custom_settings) {
+        batch.execute(prepared, Internal::Set, SET, &[name, value]);
+    }
+    // The role comes last, because it may not be allowed to change those settings.
+    if let Some(role) = &session.role {
+        batch.execute(prepared, Internal::Set, SET, &[b"role", role]);
+    }
+    for channel in &session.channels {
+        let listen = format!("LISTEN {}", identifier(&String::from_utf8_lossy(channel)));
+        batch.execute(prepared, Internal::Once, &listen, &[]);
+    }
+    batch.commit(prepared);
+    batch
+}
+
+/// The statement that changes one setting.
+pub(super) fn set(backend: &mut BackendState, name: &str, value: &[u8]) -> Batch {
+    let mut batch = Batch::default();
+    batch.begin(&mut backend.internal);
+    batch.execute(&mut backend.internal, Internal::Set, SET, &[name.as_bytes(), value]);
+    batch.commit(&mut backend.internal);
+    batch
+}
+
+/// A value for `setseed`, between 0 and 1, that no client can predict.
+fn random_seed() -> f64 {
+    use std::hash::{BuildHasher as _, RandomState};
+    // Each RandomState has other keys, which come from the operating system. Unlike a system call, this cannot fail.
+    (RandomState::new().hash_one(()) >> 11) as f64 / (1_u64 << 53) as f64
+}

@@ -1,0 +1,249 @@
+//! Decides whether a standby would answer a batch as the primary does.
+//!
+//! The text has to be a plain query ([`crate::reads`]), and every name in it has to pass a check in the catalogs.
+//! That check follows views, inheritance and row security policies down to the tables and functions that they use.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::group::Group;
+use super::inspect::begin_catalog_query;
+use super::internal::{self, Internal, column};
+use super::server::Server;
+use super::session_state::{Isolation, SessionState};
+use super::statements::significant;
+use crate::frames::{self, HEAD};
+use crate::protocol::frontend;
+use crate::reads::{self, Reads};
+use crate::sessions::lock;
+use crate::sql::split_cstring;
+
+/// Verdicts are checked again after this time, or after [`REFRESH_FACTOR`] times the duration of the check.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+const REFRESH_FACTOR: u32 = 50;
+/// Maximum number of names that are remembered.
+const VERDICTS_MAX: usize = 10_000;
+
+/// Returns the names among `$1` that only the primary can answer for: sequences, unlogged and foreign tables, system
+/// views, user-defined functions that are not immutable, and views and policies that use any of these or a built-in
+/// function that depends on the server. Runs with `search_path = pg_catalog`.
+const PRIMARY_ONLY: &str = r#"
+WITH RECURSIVE wanted(name) AS (SELECT unnest($1::name[])),
+used(name, kind, id) AS (
+  SELECT relname, 'relid' COLLATE "C", oid FROM pg_class JOIN wanted ON relname = name
+    WHERE relnamespace NOT IN (SELECT oid FROM pg_namespace WHERE nspname = 'information_schema')
+  UNION SELECT name, part.kind, part.id FROM used, LATERAL (
+    SELECT 'relid', inhrelid FROM pg_inherits WHERE inhparent = used.id
+    UNION ALL SELECT m[1], m[2]::oid FROM (
+        SELECT ev_action::text FROM pg_rewrite JOIN pg_class c ON c.oid = ev_class
+          WHERE ev_class = used.id AND ev_type = '1' AND relkind = 'v'
+        UNION ALL SELECT polqual::text FROM pg_policy WHERE polrelid = used.id
+      ) tree(nodes), regexp_matches(nodes, ':(relid|funcid|opfuncid|aggfnoid) (\d+)', 'g') m
+  ) part(kind, id) WHERE used.kind = 'relid'
+)
+SELECT name FROM used JOIN pg_class c ON kind = 'relid' AND c.oid = id
+  WHERE relkind IN ('S', 'f') OR relpersistence = 'u' OR (relkind = 'v' AND c.oid < 16384)
+UNION SELECT name FROM used JOIN pg_proc p ON kind <> 'relid' AND p.oid = id
+  WHERE provolatile <> 'i' AND NOT (p.oid < 16384 AND (
+    proname IN ('random', 'gen_random_uuid', 'clock_timestamp', 'pg_sleep', 'pg_is_in_recovery', 'pg_has_role')
+    OR provolatile = 's' AND proname !~ '^(pg_|txid_|mxid_)|_to_xml'))
+UNION SELECT proname FROM pg_proc JOIN wanted ON proname = name WHERE oid >= 16384 AND provolatile <> 'i'"#;
+
+pub(super) type Names = Vec<Box<[u8]>>;
+
+/// Whether each name that has been checked is fit for a standby.
+#[derive(Debug, Default)]
+pub(super) struct Verdicts {
+    is_fit: BTreeMap<Box<[u8]>, bool>,
+    /// When all of them were checked, and when they have to be checked again.
+    checked: Option<(Instant, Instant)>,
+}
+
+impl Verdicts {
+    fn are_current(&self, group: &Group) -> bool {
+        // A standby may not have replayed DDL yet when it is first asked after it.
+        let saw_ddl = |at: Instant| group.last_ddl().is_none_or(|ddl| ddl + REFRESH_INTERVAL < at);
+        self.checked.is_some_and(|(at, expires)| Instant::now() < expires && saw_ddl(at))
+    }
+}
+
+/// Where a batch can run.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Route {
+    Primary,
+    /// It executes nothing, or only ends the transaction.
+    Anywhere,
+    /// On a standby, provided that these names pass [`check`].
+    Standby(Names),
+}
+
+/// Routes the query or the batch at the start of `input`. `in_transaction` if a read-only transaction is open.
+pub(super) fn route(
+    input: &[u8],
+    session: &SessionState,
+    in_transaction: bool,
+    group: &Group,
+) -> Route {
+    let mut names = Vec::new();
+    match classify(input, session, in_transaction, &mut names) {
+        None => return Route::Primary,
+        Some(false) => return Route::Anywhere,
+        Some(true) => {}
+    }
+    let verdicts = lock(&group.verdicts);
+    let are_current = verdicts.are_current(group);
+    let mut unchecked = Vec::new();
+    for name in names {
+        match verdicts.is_fit.get(&*name).filter(|_| are_current) {
+            Some(true) => {}
+            Some(false) => return Route::Primary,
+            None => unchecked.push(name.into()),
+        }
+    }
+    Route::Standby(unchecked)
+}
+
+/// Whether a batch reads anything; `None` if its text is not fit for a standby, or it has not arrived in full.
+fn classify<'a>(
+    mut input: &'a [u8],
+    session: &'a SessionState,
+    mut in_transaction: bool,
+    names: &mut Vec<Cow<'a, [u8]>>,
+) -> Option<bool> {
+    let (mut has_read, mut has_ended) = (false, false);
+    let mut parsed: BTreeMap<&[u8], Reads> = BTreeMap::new();
+    loop {
+        let (tag, length) = frames::head(input).ok()??;
+        let (first, rest) = split_cstring(input.get(HEAD..length)?);
+        input = &input[length..];
+        let reads = match tag {
+            frontend::QUERY => reads::classify(first, names),
+            frontend::PARSE => {
+                let reads = reads::classify(split_cstring(rest).0, names);
+                if reads == Reads::No {
+                    return None;
+                }
+                parsed.insert(first, reads);
+                continue;
+            }
+            // A named portal could not follow its transaction to the primary.
+            frontend::BIND if in_transaction && !first.is_empty() => return None,
+            frontend::BIND => match parsed.get(split_cstring(rest).0) {
+                Some(reads) => *reads,
+                None => {
+                    let statement = session.statements.get(significant(split_cstring(rest).0))?;
+                    let (reads, used) = statement.source.routing();
+                    names.extend(used.iter().map(|name| Cow::Borrowed(&**name)));
+                    *reads
+                }
+            },
+            frontend::DESCRIBE | frontend::EXECUTE | frontend::CLOSE => continue,
+            frontend::SYNC => return Some(has_read || !names.is_empty()),
+            _ => return None,
+        };
+        match reads {
+            _ if has_ended => return None,
+            Reads::Query => has_read = true,
+            Reads::Timed if !in_transaction => has_read = true,
+            Reads::Introspection if in_transaction => has_read = true,
+            Reads::Begin { read_committed }
+                if !in_transaction
+                    && !has_read
+                    && (read_committed || session.isolation == Isolation::ReadCommitted) =>
+            {
+                (in_transaction, has_read) = (true, true);
+            }
+            Reads::End if in_transaction => has_ended = true,
+            _ => return None,
+        }
+        if tag == frontend::QUERY {
+            return Some(has_read);
+        }
+    }
+}
+
+/// Looks names up in the catalogs, and returns whether all are fit for a standby. The caller sets the deadline.
+pub(super) async fn check(
+    server: &mut Server,
+    group: &Group,
+    wanted: &Names,
+) -> Result<bool, internal::Error> {
+    let started = Instant::now();
+    let mut names = wanted.clone();
+    let refreshes = {
+        let verdicts = lock(&group.verdicts);
+        let after_ddl = group.last_ddl().is_some_and(|ddl| started < ddl + REFRESH_INTERVAL);
+        let refreshes =
+            !after_ddl && (!verdicts.are_current(group) || verdicts.is_fit.len() >= VERDICTS_MAX);
+        if refreshes && verdicts.is_fit.len() < VERDICTS_MAX {
+            names.extend(verdicts.is_fit.keys().cloned());
+        }
+        refreshes
+    };
+    // Only ASCII reads the same in the encodings of all clients.
+    names.retain(|name| name.is_ascii() || wanted.contains(name));
+    let mut array = vec![b'{'];
+    for (i, name) in names.iter().enumerate() {
+        array.extend_from_slice(if i == 0 { b"\"" } else { b",\"" });
+        for byte in name {
+            array.extend(matches!(byte, b'"' | b'\\').then_some(b'\\').into_iter().chain([*byte]));
+        }
+        array.push(b'"');
+    }
+    array.push(b'}');
+    let prepared = &mut server.backend.internal;
+    let mut batch = begin_catalog_query(prepared);
+    let asked = batch.execute(prepared, Internal::StandbyCheck, PRIMARY_ONLY, &[&array]);
+    batch.commit(prepared);
+    let results =
+        internal::run(&mut server.wire, &mut server.backend, batch, &mut Vec::new()).await?;
+    let mut is_fit: BTreeMap<_, _> = names.into_iter().map(|name| (name, true)).collect();
+    is_fit.extend(results.rows(asked).iter().map(|row| (column(row, 0).into(), false)));
+    let are_fit = wanted.iter().all(|name| is_fit.get(name) == Some(&true));
+    let mut verdicts = lock(&group.verdicts);
+    if refreshes {
+        let expires = Instant::now() + REFRESH_INTERVAL.max(started.elapsed() * REFRESH_FACTOR);
+        *verdicts = Verdicts { is_fit, checked: Some((started, expires)) };
+    } else if verdicts.is_fit.len() < VERDICTS_MAX {
+        verdicts.is_fit.extend(is_fit);
+    }
+    Ok(are_fit)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::frames::message;
+
+    #[test]
+    fn a_batch_is_routed_as_a_whole() {
+        let classified = |messages: &[(u8, &[u8])], in_transaction| {
+            let input: Vec<u8> =
+                messages.iter().flat_map(|(tag, body)| message(*tag, body)).collect();
+            classify(&input, &SessionState::default(), in_transaction, &mut Vec::new())
+        };
+        let read = (frontend::PARSE, &b"\0SELECT 1\0\0\0"[..]);
+        let write = (frontend::PARSE, &b"\0DELETE FROM t\0\0\0"[..]);
+        let begin = (frontend::PARSE, &b"\0BEGIN READ ONLY\0\0\0"[..]);
+        let commit = (frontend::PARSE, &b"\0COMMIT\0\0\0"[..]);
+        let (bind, sync) = ((frontend::BIND, &[0; 8][..]), (frontend::SYNC, &b""[..]));
+        let cursor = (frontend::BIND, &b"c\0\0\0\0\0\0\0\0"[..]);
+        assert_eq!(classified(&[read, bind, sync], false), Some(true));
+        assert_eq!(classified(&[begin, bind, read, bind, commit, bind, sync], false), Some(true));
+        assert_eq!(classified(&[commit, bind, sync], true), Some(false));
+        assert_eq!(classified(&[(frontend::CLOSE, b"Sa\0"), sync], false), Some(false));
+        for primary in [
+            &[read, bind][..],
+            &[bind, sync],
+            &[write, sync],
+            &[read, bind, write, bind, sync],
+            &[begin, bind, read, cursor, sync],
+            &[begin, bind, commit, bind, read, bind, sync],
+        ] {
+            assert_eq!(classified(primary, false), None, "{primary:?}");
+        }
+    }
+}

@@ -1,0 +1,100 @@
+//! What the proxy knows of a client's session, and of the backend that currently serves it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use super::internal::Prepared;
+use super::parameters::{APPLICATION_NAME, Parameters};
+use super::statements::{Loaded, Statements};
+use crate::touch::Trace;
+
+/// Whether a session can leave its server connection.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) enum Mobility {
+    /// It can.
+    #[default]
+    Free,
+    /// It keeps the connection, but continues on the next primary if the connection is lost.
+    Sticky,
+    /// It keeps the connection and ends with it, for this reason.
+    Pinned(String),
+}
+
+/// The value of `default_transaction_isolation`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Isolation {
+    #[default]
+    ReadCommitted,
+    Serializable,
+    Other,
+}
+
+impl Isolation {
+    pub(super) fn parse(value: &[u8]) -> Self {
+        match value {
+            b"read committed" => Self::ReadCommitted,
+            b"serializable" => Self::Serializable,
+            _ => Self::Other,
+        }
+    }
+}
+
+/// Setting names and values, in the session's client encoding.
+pub(super) type Settings = Vec<(Vec<u8>, Vec<u8>)>;
+
+/// The state that follows a client from one server connection to the next.
+#[derive(Debug, Default)]
+pub(super) struct SessionState {
+    pub(super) statements: Statements,
+    pub(super) trace: Trace,
+    /// The reported parameters as the client knows them.
+    pub(super) parameters: Arc<Parameters>,
+    /// The `application_name` of the login, which `RESET` returns to.
+    pub(super) login_application: Option<Vec<u8>>,
+    /// The settings that were changed in the session and that the server lists.
+    pub(super) settings: Settings,
+    /// The custom settings that have a value.
+    pub(super) custom_settings: Settings,
+    /// The role, if it differs from that of a new session.
+    pub(super) role: Option<Vec<u8>>,
+    pub(super) channels: Vec<Vec<u8>>,
+    pub(super) isolation: Isolation,
+    pub(super) mobility: Mobility,
+    /// Hashes of all setting values that are known to agree with `settings`, one per member.
+    pub(super) digests: Vec<u64>,
+    /// It has asked for `lastval` or `currval` of an earlier transaction. No other connection could answer that.
+    pub(super) needs_sequences: bool,
+}
+
+impl SessionState {
+    pub(super) fn new(
+        parameters: Arc<Parameters>,
+        login_application: Option<Vec<u8>>,
+        isolation: Isolation,
+    ) -> Self {
+        let name = login_application.clone().map(|name| (APPLICATION_NAME.into(), name));
+        let mut state = Self { parameters, login_application, isolation, ..Self::default() };
+        state.settings.extend(name);
+        state.trace.ignores_statements = true;
+        state
+    }
+
+    pub(super) fn custom_setting(&self, name: &str) -> Option<&[u8]> {
+        let found = self.custom_settings.iter().find(|(known, _)| known == name.as_bytes());
+        found.map(|(_, value)| &value[..])
+    }
+}
+
+/// What a backend has, as far as the protocol shows it.
+#[derive(Debug, Default)]
+pub(super) struct BackendState {
+    /// The named statements of its latest client.
+    pub(super) statements: BTreeMap<Box<[u8]>, Loaded>,
+    /// The proxy's own statements.
+    pub(super) internal: Prepared,
+    pub(super) parameters: Parameters,
+    /// Whether `parameters` may differ from what the client was told.
+    pub(super) parameters_changed: bool,
+    /// The `application_name` that `RESET` returns to on this backend.
+    pub(super) default_application: Vec<u8>,
+}

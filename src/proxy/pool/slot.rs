@@ -1,0 +1,122 @@
+//! A server connection's place in its pool's count, and the state that its client shares with the allocator.
+
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::task::Context;
+
+use futures_util::task::AtomicWaker;
+use tokio::time::Instant;
+
+use super::allocator::{Pool, Pools};
+use super::server::Class;
+
+/// What a slot's connection is doing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[repr(u8)]
+pub(super) enum Usage {
+    /// It is being opened or used, or its client is expected back in a moment.
+    Active,
+    /// Its client is between transactions. The allocator may ask for it.
+    Idle,
+    /// It is about to become free or to be closed.
+    Releasing,
+    /// Its client cannot give it up.
+    Pinned,
+    /// It is in the pool's free list.
+    Free,
+}
+
+/// The state of a slot. Clients change it at each transaction boundary, without the allocator's lock.
+#[derive(Debug)]
+pub(super) struct Status {
+    pub(super) id: u64,
+    pub(super) created: Instant,
+    usage: AtomicU8,
+    /// When it became idle, in microseconds since `created`.
+    idle_since: AtomicU64,
+    is_retired: AtomicBool,
+    waker: AtomicWaker,
+    /// The process ID in the cancel key of its client; 0 for none.
+    pub(super) client: AtomicU32,
+    /// The backend's process ID and the connection's class, once it is open.
+    pub(super) backend: OnceLock<(u32, Arc<Class>)>,
+}
+
+impl Status {
+    pub(super) fn new(id: u64) -> Self {
+        Self {
+            id,
+            created: Instant::now(),
+            usage: AtomicU8::new(Usage::Active as u8),
+            idle_since: AtomicU64::new(0),
+            is_retired: AtomicBool::new(false),
+            waker: AtomicWaker::new(),
+            client: AtomicU32::new(0),
+            backend: OnceLock::new(),
+        }
+    }
+
+    pub(super) fn usage(&self) -> Usage {
+        [Usage::Active, Usage::Idle, Usage::Releasing, Usage::Pinned, Usage::Free]
+            [usize::from(self.usage.load(Ordering::SeqCst))]
+    }
+
+    pub(super) fn set(&self, usage: Usage) {
+        self.usage.store(usage as u8, Ordering::SeqCst);
+    }
+
+    /// Changes the usage if it is `from`, and returns whether it was.
+    pub(super) fn change(&self, from: Usage, to: Usage) -> bool {
+        self.usage
+            .compare_exchange(from as u8, to as u8, Ordering::SeqCst, Ordering::SeqCst)
+            .is_ok()
+    }
+
+    pub(super) fn set_idle_since(&self, at: Instant) {
+        let micros = u64::try_from(at.duration_since(self.created).as_micros()).unwrap_or(u64::MAX);
+        self.idle_since.store(micros, Ordering::Relaxed);
+    }
+
+    pub(super) fn idle_since(&self) -> Instant {
+        self.created + std::time::Duration::from_micros(self.idle_since.load(Ordering::Relaxed))
+    }
+
+    /// Asks an idle client to release the connection. Returns whether it was idle.
+    pub(super) fn request_release(&self) -> bool {
+        let was_idle = self.change(Usage::Idle, Usage::Releasing);
+        if was_idle {
+            self.waker.wake();
+        }
+        was_idle
+    }
+
+    /// Has the connection closed as soon as its client can do without it.
+    pub(super) fn retire(&self) {
+        self.is_retired.store(true, Ordering::SeqCst);
+        self.request_release();
+    }
+
+    pub(super) fn is_retired(&self) -> bool {
+        self.is_retired.load(Ordering::SeqCst)
+    }
+
+    /// Whether the client is to release the connection. Otherwise its task is woken when it is.
+    pub(super) fn poll_release(&self, cx: &Context<'_>) -> bool {
+        self.waker.register(cx.waker());
+        self.usage() == Usage::Releasing
+    }
+}
+
+/// Counts against the limits until it is dropped, which must not happen under the allocator's lock.
+#[derive(Debug)]
+pub(super) struct Slot {
+    pub(super) pools: Arc<Pools>,
+    pub(super) pool: Arc<Pool>,
+    pub(super) status: Arc<Status>,
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        self.pools.remove_slot(&self.pool, self.status.id);
+    }
+}

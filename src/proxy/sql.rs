@@ -1,0 +1,229 @@
+//! A lexer for SQL, following the PostgreSQL manual ("Lexical Structure").
+
+use std::borrow::Cow;
+
+/// PostgreSQL truncates identifiers to this many bytes (`NAMEDATALEN - 1`).
+pub(crate) const NAME_MAX: usize = 63;
+
+/// The class of a token.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Kind {
+    /// A keyword or an unquoted identifier.
+    Word,
+    /// An identifier in double quotes.
+    QuotedName,
+    /// A string constant in any notation.
+    String,
+    /// Any other single byte: a digit, punctuation or part of an operator.
+    Symbol,
+}
+
+/// One token, with its quotes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Token<'a> {
+    pub(crate) kind: Kind,
+    pub(crate) text: &'a [u8],
+    /// Byte offset in the statement text.
+    pub(crate) start: usize,
+}
+
+impl<'a> Token<'a> {
+    /// Whether this is the given keyword or symbol.
+    pub(crate) fn is(&self, text: &str) -> bool {
+        self.text.eq_ignore_ascii_case(text.as_bytes())
+    }
+
+    /// Whether this is one of the given keywords or symbols.
+    pub(crate) fn is_any(&self, texts: &[&str]) -> bool {
+        texts.iter().any(|text| self.is(text))
+    }
+
+    /// Byte offset after the token.
+    pub(crate) fn end(&self) -> usize {
+        self.start + self.text.len()
+    }
+
+    /// The identifier as the server stores it: unquoted or in lower case, and truncated.
+    pub(crate) fn name(&self) -> Option<Cow<'a, [u8]>> {
+        let name = match self.kind {
+            Kind::Word if !self.text.iter().any(u8::is_ascii_uppercase) => Cow::Borrowed(self.text),
+            Kind::Word => Cow::Owned(self.text.to_ascii_lowercase()),
+            Kind::QuotedName => undouble(&self.text[1..self.text.len() - 1], b'"'),
+            Kind::String | Kind::Symbol => return None,
+        };
+        if name.len() <= NAME_MAX {
+            return Some(name);
+        }
+        let is_boundary = |end: &usize| name[*end] & 0xc0 != 0x80;
+        Some(Cow::Owned(name[..(0..=NAME_MAX).rfind(is_boundary).unwrap_or_default()].to_vec()))
+    }
+
+    /// The content of a string constant. Backslash escapes are left as they are.
+    pub(crate) fn string(&self) -> Option<Cow<'a, [u8]>> {
+        match self.text {
+            _ if self.kind != Kind::String => None,
+            [b'\'', inner @ .., _] | [b'e' | b'E', _, inner @ .., _] => {
+                Some(undouble(inner, b'\''))
+            }
+            text => {
+                let tag = text[1..].iter().position(|b| *b == b'$')? + 2;
+                Some(Cow::Borrowed(&text[tag..text.len() - tag]))
+            }
+        }
+    }
+}
+
+fn undouble(text: &[u8], quote: u8) -> Cow<'_, [u8]> {
+    if !text.contains(&quote) {
+        return Cow::Borrowed(text);
+    }
+    let mut is_second = false;
+    let keep = |b: &u8| {
+        is_second = *b == quote && !is_second;
+        *b != quote || is_second
+    };
+    Cow::Owned(text.iter().copied().filter(keep).collect())
+}
+
+/// Splits a message body at its first zero byte.
+pub(crate) fn split_cstring(bytes: &[u8]) -> (&[u8], &[u8]) {
+    let end = bytes.iter().position(|b| *b == 0).unwrap_or(bytes.len());
+    (&bytes[..end], bytes.get(end + 1..).unwrap_or_default())
+}
+
+/// The tokens of a text, produced one at a time.
+pub(crate) struct Lexer<'a> {
+    text: &'a [u8],
+    at: usize,
+    /// Whether backslashes escape in plain strings, as with `standard_conforming_strings = off`.
+    escapes: bool,
+    /// An escape string that continues on the next line keeps its escapes.
+    in_escape_string: bool,
+    /// Whether the text ends inside a quote or a comment.
+    pub(crate) is_unterminated: bool,
+}
+
+impl<'a> Lexer<'a> {
+    pub(crate) fn new(text: &'a [u8], escapes: bool) -> Self {
+        Self { text, at: 0, escapes, in_escape_string: false, is_unterminated: false }
+    }
+
+    /// The outer `None` is an unterminated quote or comment, the inner one the end of the text.
+    fn scan(&mut self) -> Option<Option<Token<'a>>> {
+        self.at += blank(&self.text[self.at..])?;
+        let rest = &self.text[self.at..];
+        let is_escaped = matches!(rest, [b'e' | b'E', b'\'', ..]);
+        let (kind, length) = match rest {
+            [] | [0, ..] => return Some(None),
+            _ if is_escaped => (Kind::String, 1 + quoted(&rest[1..], true)?),
+            [b'\'', ..] => (Kind::String, quoted(rest, self.escapes || self.in_escape_string)?),
+            [b'"', ..] => (Kind::QuotedName, quoted(rest, false)?),
+            [b'$', ..] => match dollar_quoted(rest)? {
+                1 => (Kind::Symbol, 1),
+                length => (Kind::String, length),
+            },
+            [b, ..] if begins_word(*b) => {
+                let in_word = |b: &&u8| begins_word(**b) || b.is_ascii_digit() || **b == b'$';
+                (Kind::Word, rest.iter().take_while(in_word).count())
+            }
+            _ => (Kind::Symbol, 1),
+        };
+        self.in_escape_string = is_escaped || (self.in_escape_string && rest[0] == b'\'');
+        let token = Token { kind, text: &rest[..length], start: self.at };
+        self.at += length;
+        Some(Some(token))
+    }
+}
+
+impl<'a> Iterator for Lexer<'a> {
+    type Item = Token<'a>;
+
+    fn next(&mut self) -> Option<Token<'a>> {
+        let token = self.scan();
+        if token.is_none() {
+            (self.is_unterminated, self.at) = (true, self.text.len());
+        }
+        token.flatten()
+    }
+}
+
+/// One lexer for each value of `standard_conforming_strings` that could make a difference.
+pub(crate) fn readings(text: &[u8]) -> impl Iterator<Item = Lexer<'_>> {
+    let count = if text.contains(&b'\\') { 2 } else { 1 };
+    [false, true].into_iter().take(count).map(|escapes| Lexer::new(text, escapes))
+}
+
+/// The tokens of each reading that leaves no quote or comment open.
+pub(crate) fn valid_readings(text: &[u8]) -> impl Iterator<Item = Vec<Token<'_>>> {
+    readings(text).filter_map(|mut lexer| {
+        let tokens = lexer.by_ref().collect();
+        (!lexer.is_unterminated).then_some(tokens)
+    })
+}
+
+fn begins_word(b: u8) -> bool {
+    b.is_ascii_alphabetic() || b == b'_' || b >= 0x80
+}
+
+/// Length of the white space and comments at the start of a text; `None` for an unterminated comment.
+pub(crate) fn blank(text: &[u8]) -> Option<usize> {
+    let (mut at, mut depth) = (0, 0_usize);
+    loop {
+        (at, depth) = match &text[at..] {
+            [b'/', b'*', ..] => (at + 2, depth + 1),
+            [b'*', b'/', ..] if depth > 0 => (at + 2, depth - 1),
+            [b, ..] if depth > 0 || b.is_ascii_whitespace() || *b == 0x0b => (at + 1, depth),
+            line @ [b'-', b'-', ..] => {
+                (at + line.iter().take_while(|b| !matches!(b, b'\n' | b'\r')).count(), 0)
+            }
+            _ => return (depth == 0).then_some(at),
+        };
+    }
+}
+
+/// Length of the quoted string or identifier at the start of a text.
+fn quoted(text: &[u8], escapes: bool) -> Option<usize> {
+    let (quote, mut at) = (*text.first()?, 1);
+    loop {
+        at += match *text.get(at)? {
+            b'\\' if escapes => 2,
+            b if b != quote => 1,
+            _ if text.get(at + 1) == Some(&quote) => 2,
+            _ => return Some(at + 1),
+        };
+    }
+}
+
+/// Length of the dollar-quoted string at the start of a text; 1 if the dollar sign begins a parameter.
+fn dollar_quoted(text: &[u8]) -> Option<usize> {
+    let in_tag = |(i, b): &(usize, &u8)| begins_word(**b) || (*i > 0 && b.is_ascii_digit());
+    let length = text[1..].iter().enumerate().take_while(in_tag).count() + 2;
+    let Some((tag, rest)) = text.split_at_checked(length).filter(|(tag, _)| tag.ends_with(b"$"))
+    else {
+        return Some(1);
+    };
+    rest.windows(length).position(|end| end == tag).map(|inner| inner + 2 * length)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_and_strings_are_unquoted() {
+        let text = b"Ab /* x */ \"A\"\"b\" 'it''s' $q$a$b$q$ E'c' $1";
+        let tokens: Vec<_> = Lexer::new(text, false).collect();
+        let names: Vec<_> = tokens.iter().filter_map(Token::name).collect();
+        let strings: Vec<_> = tokens.iter().filter_map(Token::string).collect();
+        assert_eq!(names, [&b"ab"[..], b"A\"b"]);
+        assert_eq!(strings, [&b"it's"[..], b"a$b", b"c"]);
+    }
+
+    #[test]
+    fn a_backslash_can_be_read_in_two_ways() {
+        assert_eq!(valid_readings(b"SELECT 'a'").count(), 1);
+        assert_eq!(valid_readings(b"SELECT '\\'").count(), 1);
+        assert_eq!(valid_readings(b"SELECT '\\'; DELETE FROM t; --'").count(), 2);
+        assert_eq!(valid_readings(b"SELECT /* ").count(), 0);
+    }
+}
