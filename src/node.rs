@@ -10,6 +10,7 @@
 //!   certificate  one of the operator's own, for people and programs
 //!   encryption   whether nodes have to encrypt what they say to each other
 //!   http         health checks and metrics
+//!   isolation    detects that a primary on this node is cut off
 //!   join         the configuration of a node that joins
 //!   learned      what it hears of the controllers
 //!   logs         its own log, and those of its members
@@ -35,6 +36,7 @@ mod child;
 mod controller;
 mod encryption;
 mod http;
+mod isolation;
 pub mod join;
 mod learned;
 mod logs;
@@ -300,6 +302,7 @@ pub async fn run(config: Config, journal: Journal) -> Result<(), Error> {
         Some(_) => controller::WAITS,
         None => "this node has no controller",
     });
+    let primaries = isolation::start(&config, shown.clone());
     let writer = view::Writer::new(&config, clock.clone(), fronts.part.subscribe(), shown);
     let view = writer.view();
     tokio::spawn(writer.run());
@@ -327,7 +330,7 @@ pub async fn run(config: Config, journal: Journal) -> Result<(), Error> {
     let within = api::Within::new(source.clone(), shutting_down.clone(), user);
     let pages = page::Pages::new(within, view.clone(), config.http.open);
     let proxies = source.proxies();
-    let seeing = (clock.clone(), view.clone(), pages, proxies.clone());
+    let seeing = (clock.clone(), view.clone(), pages, proxies.clone(), primaries);
     http::start(&config, kept, seeing, identity.clone(), alarms.clone());
     if let Some(tls) = config.tls.clone() {
         let host = config.node.advertise.host().to_owned();
@@ -553,7 +556,12 @@ async fn start_agent(
     };
     let agent = agent::Agent::new(options, members, clock);
     let promises = agent.promises();
-    let shown = view::Shown { told: agent.agreed(), leads: agent.leads(), own: agent.own() };
+    let shown = view::Shown {
+        told: agent.agreed(),
+        leads: agent.leads(),
+        own: agent.own(),
+        observe: agent.observer(),
+    };
     let running = agent::run::<BootRuntime, _, _, _>(agent, client, stopping);
     Ok(Some(Running { handle: tokio::spawn(running), promises, shown, keyrings }))
 }

@@ -107,6 +107,9 @@ pub type Leads = Arc<dyn Fn() -> bool + Send + Sync>;
 /// Tells what the members of the node are, while the agent runs.
 pub type Owned = Arc<dyn Fn() -> Vec<Own> + Send + Sync>;
 
+/// Has the agent query the PostgreSQL of a cluster's member now, ahead of its schedule.
+pub type Observe = Arc<dyn Fn(&ClusterName) + Send + Sync>;
+
 impl<D: Database, C: Clock> Agent<D, C> {
     /// An agent with these members, which does nothing yet.
     pub fn new(options: Options, members: Vec<(Member, Arc<D>)>, clock: Arc<C>) -> Self {
@@ -134,6 +137,15 @@ impl<D: Database, C: Clock> Agent<D, C> {
     pub fn own(&self) -> Owned {
         let members = self.members.clone();
         Arc::new(move || members.iter().filter_map(|m| m.own()).collect())
+    }
+
+    /// Returns the function that refreshes what [`Self::own`] tells of a member.
+    pub fn observer(&self) -> Observe {
+        let members = self.members.clone();
+        Arc::new(move |cluster| {
+            let of_cluster = members.iter().filter(|m| m.member.cluster == *cluster);
+            of_cluster.for_each(|m| m.look.notify_one());
+        })
     }
 
     /// Whether a member leads or is being copied, or is not known yet not to: what it runs may be

@@ -12,6 +12,7 @@ use quorate_http::{Caller, Cluster, Led, Other, Peer, Port, Raft, Sight, Tally};
 use tracing::{error, info, warn};
 
 use super::alarms::NodeAlarms;
+use super::isolation::{self, Primaries};
 use super::page::Pages;
 use crate::api::Proxies;
 use crate::clock::{BootClock, Clock as _};
@@ -52,7 +53,13 @@ impl Door {
 }
 
 /// What is seen, what the page does, and what proxies tell.
-type Seeing = (Arc<BootClock>, crate::watch::Receiver<Arc<View>>, Pages, Arc<Proxies>);
+type Seeing = (
+    Arc<BootClock>,
+    crate::watch::Receiver<Arc<View>>,
+    Pages,
+    Arc<Proxies>,
+    tokio::sync::watch::Receiver<Primaries>,
+);
 
 /// Answers until the process ends, also while the node takes its leave. All of it is done by one thread
 /// of its own: whatever comes there, the renewals of a lease do not wait for it.
@@ -138,7 +145,7 @@ fn doors(config: &Config) -> Vec<Door> {
 /// A port that is taken is no reason for anything else to end: it is tried again.
 async fn serve(
     mut door: Door,
-    (clock, view, pages, proxies): Seeing,
+    (clock, view, pages, proxies, primaries): Seeing,
     identity: Identity,
     alarms: NodeAlarms,
 ) {
@@ -159,7 +166,8 @@ async fn serve(
     let answer = move |asked: &quorate_http::Asked| {
         let (view, now) = (view.get(), clock.now());
         let told = if view.leadership.is_leader { told(&proxies.heard(now)) } else { Vec::new() };
-        let sight = Sight { told, ..sight(&view, now, clock.wall()) };
+        let mut sight = Sight { told, ..sight(&view, now, clock.wall()) };
+        isolation::hide_leases(&mut sight.members, &primaries.borrow());
         quorate_http::answer(asked, &port, &sight, &tally)
     };
     let connections = net::http_connections(listener, identity).map_ok(|(peer, stream)| {

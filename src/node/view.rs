@@ -34,10 +34,12 @@ pub(super) struct Part {
 pub(super) type Taken = Result<Part, String>;
 
 /// What the agent of the node shows.
+#[derive(Clone)]
 pub(super) struct Shown {
     pub(super) told: watch::Receiver<Arc<Snapshot>>,
     pub(super) leads: agent::Leads,
     pub(super) own: agent::Owned,
+    pub(super) observe: agent::Observe,
 }
 
 /// Writes the view of a node.
@@ -269,6 +271,7 @@ mod tests {
             clock: Arc::new(BootClock),
             part: part.subscribe(),
             agent: Some(Shown {
+                observe: Arc::new(|_| {}),
                 told: told.subscribe(),
                 leads: Arc::new(|| true),
                 own: Arc::new(Vec::new),

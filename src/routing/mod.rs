@@ -6,6 +6,7 @@
 //! to fence runs in it. It talks over real sockets only, so it uses tokio directly.
 //!
 //! ```text
+//!   isolation   whether a primary on this node is cut off
 //!   learn       follows the status of the leader
 //!   tell        tells the leader what clients there are
 //!   certificate what clients are shown who encrypt, and who vouches for servers
@@ -17,6 +18,7 @@
 #![allow(clippy::disallowed_methods)]
 
 mod certificate;
+pub mod isolation;
 mod learn;
 mod reload;
 mod tell;
@@ -209,6 +211,7 @@ pub async fn run(task: Task) -> Result<(), Error> {
         certificate: certificate::follow(certificate),
         authority: certificate::follow_authority(authority),
     };
+    let told = isolation::mark_cut_off(told, turn.as_deref().and_then(std::path::Path::parent));
     let proxy = Proxy::start(&settings, told, trust, shared)?;
     let tells = tokio::spawn(tell::tell(client.clone(), name.clone(), proxy.ledger(), leaders));
     let lock = match &turn {

@@ -3,6 +3,7 @@
 // Tests of real processes wait in real time.
 #![allow(clippy::disallowed_methods)]
 
+mod cut_off;
 mod without;
 
 use std::fs;

@@ -1,0 +1,369 @@
+//! Detects that a primary on this node is cut off, and reports it to the node's proxies and health checks.
+//!
+//! With early failover another member can be promoted while this primary's lease still runs. The primary sees the same
+//! signs at about the same time as the others: its renewal is overdue, and too few synchronous standbys are reachable.
+//! Nothing here affects leases or who may be primary.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::{join_all, select_ok};
+use tokio::io::AsyncWriteExt as _;
+use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::watch;
+use tokio::time::sleep;
+use tracing::{info, warn};
+
+use super::view::Shown;
+use crate::agent::Snapshot;
+use crate::clock::boot_now;
+use crate::config::{Config, Role};
+use crate::domain::candidate::may_be_early;
+use crate::domain::lease::{HolderLease, Timing};
+use crate::domain::lookout::ANSWER_MAX;
+use crate::domain::observation::Condition;
+use crate::domain::own::Own;
+use crate::domain::types::{BootTime, ClusterName, Epoch};
+use crate::net;
+use crate::routing::isolation::{Contact, Report, SOCKET};
+
+/// A renewal is overdue this long after it was to be sent. A second probe follows the first after the same time, in
+/// case a packet is lost.
+const SLACK: Duration = Duration::from_millis(25);
+/// Interval between checks while a renewal is overdue, or a primary has no lease yet.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Longest interval between checks.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between probes of a streaming standby whose port has never answered.
+const BASELINE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The state of each primary on this node.
+pub(super) type Primaries = BTreeMap<ClusterName, (Epoch, Status)>;
+
+/// [`Contact`], with absolute times.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Status {
+    Exclusive,
+    Connected { valid_until: BootTime, lease_end: BootTime },
+    CutOff,
+}
+
+/// What the agent knows of a primary that holds a lease.
+#[derive(Debug, Clone)]
+struct Primary {
+    cluster: ClusterName,
+    lease: HolderLease,
+    timing: Timing,
+    /// Whether it can be replaced before its lease ends.
+    is_replaceable: bool,
+    /// How many standbys must acknowledge a commit.
+    write_quorum: usize,
+    standbys: Vec<Standby>,
+}
+
+/// A synchronous standby.
+#[derive(Debug, Clone)]
+struct Standby {
+    /// Where its daemon listens.
+    address: Option<String>,
+    /// `None` while the primary's PostgreSQL does not answer.
+    is_streaming: Option<bool>,
+}
+
+impl Primary {
+    fn of(own: &Own, agreed: &Snapshot) -> Option<Self> {
+        let (lease, state) = (own.lease?, agreed.clusters.get(&own.cluster)?);
+        let (Condition::Primary(view), Some(sync)) = (&own.report.condition, state.current_sync())
+        else {
+            return None;
+        };
+        let standby = |name| Standby {
+            address: state.members.get(name).and_then(|member| member.agent_address.clone()),
+            is_streaming: own.answers.then(|| view.standbys.get(name).is_some_and(|s| s.streaming)),
+        };
+        Some(Self {
+            cluster: own.cluster.clone(),
+            lease,
+            timing: state.spec.timing,
+            // Under failsafe all peers have promised to take no part in a failover until the lease ends.
+            is_replaceable: may_be_early(state) && sync.w > 0 && !view.failsafe,
+            write_quorum: sync.w as usize,
+            standbys: sync.members.iter().map(standby).collect(),
+        })
+    }
+
+    fn after_renewal(&self, time: Duration) -> BootTime {
+        self.lease.sent(&self.timing).plus(time)
+    }
+
+    fn overdue_at(&self) -> BootTime {
+        self.after_renewal(self.timing.renew() + SLACK)
+    }
+}
+
+/// What was found out about one primary.
+#[derive(Debug, Default)]
+struct Monitor {
+    /// The lease that `unreachable` and `is_cut_off` apply to.
+    lease: Option<HolderLease>,
+    unreachable: BTreeSet<String>,
+    is_cut_off: bool,
+    /// A port that has never answered may be behind a firewall.
+    ever_reached: BTreeSet<String>,
+    next_baseline: BootTime,
+}
+
+impl Monitor {
+    fn status(&mut self, primary: &Primary, now: BootTime) -> Status {
+        // Only a longer lease proves that the epoch is still open: reachable standbys may follow another primary.
+        if self.lease.replace(primary.lease) != Some(primary.lease) {
+            (self.unreachable, self.is_cut_off) = (BTreeSet::new(), false);
+        }
+        if !primary.is_replaceable {
+            return Status::Exclusive;
+        }
+        let timing = &primary.timing;
+        let suspected_at = primary.after_renewal(timing.suspect());
+        let is_lost = |standby: &&Standby| {
+            let has_stopped = standby.is_streaming == Some(false);
+            let is_unreachable = standby.address.as_ref().is_some_and(|address| {
+                self.unreachable.contains(address)
+                    && (has_stopped || self.ever_reached.contains(address))
+            });
+            // From `suspect` on, the leader also seals standbys that still reach the primary.
+            is_unreachable || (has_stopped && now >= suspected_at)
+        };
+        let following = primary.standbys.len() - primary.standbys.iter().filter(is_lost).count();
+        self.is_cut_off |=
+            following < primary.write_quorum && now >= primary.after_renewal(timing.missed());
+        if self.is_cut_off {
+            return Status::CutOff;
+        }
+        let valid_until = suspected_at.max(now.plus(timing.missed()));
+        Status::Connected { valid_until, lease_end: primary.lease.kill_at }
+    }
+
+    /// The addresses to probe now. A healthy primary probes each standby once.
+    fn targets(&mut self, primary: &Primary, now: BootTime) -> Vec<String> {
+        if !primary.is_replaceable || self.is_cut_off {
+            return Vec::new();
+        }
+        let is_overdue = now >= primary.overdue_at();
+        let is_due = |standby: &Standby, address: &String| {
+            let is_new = standby.is_streaming == Some(true) && !self.ever_reached.contains(address);
+            is_overdue || (is_new && now >= self.next_baseline)
+        };
+        let due = |standby: &Standby| standby.address.clone().filter(|a| is_due(standby, a));
+        primary.standbys.iter().filter_map(due).collect()
+    }
+
+    fn record(&mut self, address: String, is_reachable: bool, now: BootTime) {
+        if is_reachable {
+            self.unreachable.remove(&address);
+            self.ever_reached.insert(address);
+        } else {
+            self.unreachable.insert(address);
+            self.next_baseline = now.plus(BASELINE_INTERVAL);
+        }
+    }
+}
+
+/// Whether the host's kernel answers. A refused connection counts: the standby's daemon may be restarting.
+async fn is_reachable(address: &str) -> bool {
+    let probe = |delay| {
+        Box::pin(async move {
+            sleep(delay).await;
+            match net::knock(address, ANSWER_MAX).await.map_err(|error| error.kind()) {
+                Err(
+                    ErrorKind::TimedOut | ErrorKind::NetworkUnreachable | ErrorKind::NetworkDown,
+                ) => Err(()),
+                _ => Ok(()),
+            }
+        })
+    };
+    select_ok([probe(Duration::ZERO), probe(SLACK)]).await.is_ok()
+}
+
+/// Starts monitoring, and reporting if the node has a proxy.
+pub(super) fn start(config: &Config, agent: Option<Shown>) -> watch::Receiver<Primaries> {
+    let (sender, primaries) = watch::channel(Primaries::new());
+    if let Some(agent) = agent {
+        tokio::spawn(monitor(agent, sender));
+    }
+    if config.has_role(Role::Proxy) {
+        tokio::spawn(serve(config.node.run_dir.join(SOCKET), primaries.clone()));
+    }
+    primaries
+}
+
+async fn monitor(agent: Shown, published: watch::Sender<Primaries>) {
+    let mut monitors: BTreeMap<ClusterName, Monitor> = BTreeMap::new();
+    let mut has_probed = false;
+    loop {
+        let (members, agreed, now) = ((agent.own)(), agent.told.get(), boot_now());
+        let primaries: Vec<_> = members.iter().filter_map(|m| Primary::of(m, &agreed)).collect();
+        let (mut statuses, mut probes) = (Primaries::new(), Vec::new());
+        let awaits_lease = primaries.is_empty() && (agent.leads)();
+        let mut pause = if awaits_lease { POLL_INTERVAL } else { IDLE_INTERVAL };
+        for primary in &primaries {
+            let monitor = monitors.entry(primary.cluster.clone()).or_default();
+            let status = monitor.status(primary, now);
+            statuses.insert(primary.cluster.clone(), (primary.lease.epoch, status));
+            let targets = monitor.targets(primary, now).into_iter();
+            probes.extend(targets.map(|address| (&primary.cluster, address)));
+            if primary.is_replaceable {
+                let until_overdue = primary.overdue_at().since(now);
+                pause =
+                    pause.min(if until_overdue.is_zero() { POLL_INTERVAL } else { until_overdue });
+                if now >= primary.after_renewal(primary.timing.missed()) {
+                    (agent.observe)(&primary.cluster);
+                }
+            }
+        }
+        publish(&published, statuses);
+        // The results of probes are evaluated at once, and the pause follows that.
+        if std::mem::take(&mut has_probed) || probes.is_empty() {
+            sleep(pause).await;
+            continue;
+        }
+        let results = join_all(probes.iter().map(|(_, address)| is_reachable(address))).await;
+        for ((cluster, address), is_reachable) in probes.into_iter().zip(results) {
+            monitors.entry(cluster.clone()).or_default().record(address, is_reachable, now);
+        }
+        has_probed = true;
+    }
+}
+
+fn publish(published: &watch::Sender<Primaries>, statuses: Primaries) {
+    published.send_if_modified(|known| {
+        for (cluster, (epoch, status)) in &statuses {
+            let was_cut_off = known.get(cluster) == Some(&(*epoch, Status::CutOff));
+            match (was_cut_off, *status == Status::CutOff) {
+                (false, true) => warn!(
+                    %cluster, %epoch,
+                    "the primary is cut off from its controllers and standbys; the proxy holds its clients"
+                ),
+                (true, false) => info!(%cluster, %epoch, "the primary is no longer cut off"),
+                _ => {}
+            }
+        }
+        std::mem::replace(known, statuses) != *known
+    });
+}
+
+/// Accepts the node's proxies: the current one, and earlier ones that still have clients.
+async fn serve(socket: PathBuf, primaries: watch::Receiver<Primaries>) {
+    let _ = tokio::fs::remove_file(&socket).await;
+    let listener = match UnixListener::bind(&socket) {
+        Ok(listener) => listener,
+        Err(error) => {
+            let socket = socket.display();
+            return warn!(%socket, %error, "cannot listen; the proxy will not know when its primary is cut off");
+        }
+    };
+    loop {
+        match listener.accept().await {
+            Ok((stream, _)) => drop(tokio::spawn(report(stream, primaries.clone()))),
+            Err(_) => sleep(POLL_INTERVAL).await,
+        }
+    }
+}
+
+async fn report(mut proxy: UnixStream, mut primaries: watch::Receiver<Primaries>) {
+    loop {
+        let now = boot_now();
+        let line = |(cluster, (epoch, status)): (&ClusterName, &(Epoch, Status))| {
+            let contact = match *status {
+                Status::Exclusive => Contact::Exclusive,
+                Status::Connected { valid_until, lease_end } => Contact::Connected {
+                    valid_for: valid_until.since(now),
+                    lease_left: lease_end.since(now),
+                },
+                Status::CutOff => Contact::CutOff,
+            };
+            format!("{}\n", Report { cluster: cluster.to_string(), epoch: epoch.0, contact })
+        };
+        let lines: String = primaries.borrow_and_update().iter().map(line).collect();
+        if proxy.write_all(lines.as_bytes()).await.is_err() {
+            return;
+        }
+        tokio::select! {
+            changed = primaries.changed() => if changed.is_err() { return },
+            // A proxy sends nothing, so it has closed the connection.
+            _ = tokio::io::AsyncReadExt::read_u8(&mut proxy) => return,
+        }
+    }
+}
+
+/// Makes cut-off primaries fail the health checks of a primary, as they will once their lease has ended.
+pub(super) fn hide_leases(members: &mut Arc<Vec<Own>>, primaries: &Primaries) {
+    for (cluster, _) in primaries.iter().filter(|(_, (_, status))| *status == Status::CutOff) {
+        let members = Arc::make_mut(members).iter_mut();
+        members.filter(|own| own.cluster == *cluster).for_each(|own| own.lease = None);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(ms: u64) -> BootTime {
+        BootTime::from_nanos(0).plus(Duration::from_millis(10_000 + ms))
+    }
+
+    /// A primary whose last acknowledged renewal was sent at `sent`, with the standbys `b` and `c`.
+    fn primary(sent: u64, is_streaming: Option<bool>) -> Primary {
+        let timing = Timing::default();
+        let standby = |name: &str| Standby { address: Some(name.to_owned()), is_streaming };
+        Primary {
+            cluster: "main".parse().unwrap(),
+            lease: HolderLease::from_renewal(Epoch(1), at(sent), &timing),
+            timing,
+            is_replaceable: true,
+            write_quorum: 1,
+            standbys: vec![standby("b"), standby("c")],
+        }
+    }
+
+    /// Probes as the monitor does, and returns whether the primary is cut off then.
+    fn check(monitor: &mut Monitor, primary: &Primary, ms: u64, reachable: &str) -> bool {
+        monitor.status(primary, at(ms));
+        for address in monitor.targets(primary, at(ms)) {
+            let is_reachable = reachable.contains(&address);
+            monitor.record(address, is_reachable, at(ms));
+        }
+        monitor.status(primary, at(ms)) == Status::CutOff
+    }
+
+    #[test]
+    fn a_primary_is_cut_off_without_renewals_and_without_a_quorum_of_standbys() {
+        let (mut monitor, streaming) = (Monitor::default(), primary(0, Some(true)));
+        assert!(!check(&mut monitor, &streaming, 10, "bc"));
+        assert!(monitor.targets(&streaming, at(500)).is_empty());
+        assert!(!check(&mut monitor, &streaming, 700, ""));
+        assert!(!check(&mut Monitor::default(), &streaming, 2600, "b"));
+        assert!(check(&mut monitor, &streaming, 750, ""));
+        // The standbys may follow another primary by now.
+        assert!(check(&mut monitor, &streaming, 1000, "bc"));
+        assert!(!check(&mut monitor, &primary(1100, Some(true)), 1110, ""));
+    }
+
+    #[test]
+    fn a_port_that_never_answered_counts_only_if_its_standby_does_not_stream() {
+        assert!(!check(&mut Monitor::default(), &primary(0, Some(true)), 2600, ""));
+        assert!(check(&mut Monitor::default(), &primary(0, Some(false)), 800, ""));
+    }
+
+    #[test]
+    fn reachable_standbys_that_stop_streaming_count_once_the_primary_is_suspected() {
+        let (mut monitor, sealed) = (Monitor::default(), primary(0, Some(false)));
+        assert!(!check(&mut monitor, &sealed, 2100, "bc"));
+        assert!(!check(&mut monitor, &primary(0, None), 2200, "bc"));
+        assert!(check(&mut monitor, &sealed, 2200, "bc"));
+        let exclusive = Primary { is_replaceable: false, ..sealed };
+        assert!(!check(&mut Monitor::default(), &exclusive, 2600, ""));
+    }
+}

@@ -1,0 +1,212 @@
+//! Learns from the node's daemon whether a primary on this node is cut off, and marks its route.
+//!
+//! The daemon reports over a Unix socket, one line per change. A report of a connected primary carries a deadline, so
+//! that a daemon that hangs or crashes cannot keep the proxy serving beside a new primary.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_proxy::Routes;
+use tokio::io::{AsyncBufReadExt as _, BufReader};
+use tokio::net::UnixStream;
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep, sleep_until};
+
+/// The name of the daemon's socket in `run_dir`.
+pub const SOCKET: &str = "proxy.sock";
+const RECONNECT_INTERVAL: Duration = Duration::from_millis(100);
+/// A report is forgotten this long after its lease has ended. A primary that still runs then has a daemon that does
+/// not report, such as an older version.
+const FORGET_AFTER: Duration = Duration::from_secs(2);
+
+/// Whether another member may have replaced a primary.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Contact {
+    /// Not before its lease ends: the cluster has no early failover.
+    Exclusive,
+    /// Not yet.
+    Connected {
+        /// The time after which it may have, unless another report follows.
+        valid_for: Duration,
+        /// The time until the lease ends.
+        lease_left: Duration,
+    },
+    /// It may have.
+    CutOff,
+}
+
+/// One line of the protocol.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Report {
+    /// The cluster of the primary.
+    pub cluster: String,
+    /// Its epoch.
+    pub epoch: u64,
+    /// Its state.
+    pub contact: Contact,
+}
+
+impl fmt::Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {} ", self.cluster, self.epoch)?;
+        match self.contact {
+            Contact::Exclusive => f.write_str("exclusive"),
+            Contact::Connected { valid_for, lease_left } => {
+                write!(f, "connected {} {}", valid_for.as_millis(), lease_left.as_millis())
+            }
+            Contact::CutOff => f.write_str("cut-off"),
+        }
+    }
+}
+
+impl Report {
+    /// `None` for a line that this version does not know.
+    fn parse(line: &str) -> Option<Self> {
+        let millis = |text: &str| text.parse().ok().map(Duration::from_millis);
+        let words: Vec<&str> = line.split(' ').collect();
+        let contact = match words.get(2..)? {
+            ["exclusive", ..] => Contact::Exclusive,
+            ["connected", valid_for, lease_left, ..] => Contact::Connected {
+                valid_for: millis(valid_for)?,
+                lease_left: millis(lease_left)?,
+            },
+            ["cut-off", ..] => Contact::CutOff,
+            _ => return None,
+        };
+        Some(Self { cluster: words[0].to_owned(), epoch: words[1].parse().ok()?, contact })
+    }
+}
+
+/// When the primary of an epoch counts as cut off.
+#[derive(Debug)]
+struct Hold {
+    epoch: u64,
+    from: Instant,
+    until: Option<Instant>,
+}
+
+/// The holds by cluster.
+#[derive(Debug, Default)]
+struct Holds(BTreeMap<String, Hold>);
+
+impl Holds {
+    fn record(&mut self, Report { cluster, epoch, contact }: Report, now: Instant) {
+        let (from, until) = match contact {
+            Contact::Exclusive => return drop(self.0.remove(&cluster)),
+            Contact::Connected { valid_for, lease_left } => {
+                (now + valid_for, Some(now + lease_left + FORGET_AFTER))
+            }
+            Contact::CutOff => (now, None),
+        };
+        self.0.insert(cluster, Hold { epoch, from, until });
+    }
+
+    /// Returns `routes` with the cut-off primaries marked.
+    fn apply(&mut self, mut routes: Arc<Routes>, now: Instant) -> Arc<Routes> {
+        self.0.retain(|name, hold| {
+            let is_replaced = routes.clusters.get(name).is_some_and(|c| c.epoch > hold.epoch);
+            !is_replaced && hold.until.is_none_or(|until| now < until)
+        });
+        for (name, hold) in self.0.iter().filter(|(_, hold)| hold.from <= now) {
+            let applies = |c: &quorate_proxy::Cluster| c.epoch == hold.epoch && !c.ended;
+            if routes.clusters.get(name).is_some_and(applies)
+                && let Some(cluster) = Arc::make_mut(&mut routes).clusters.get_mut(name)
+            {
+                cluster.cut_off = true;
+            }
+        }
+        routes
+    }
+
+    fn next_change(&self, now: Instant) -> Option<Instant> {
+        let times = self.0.values().flat_map(|hold| [Some(hold.from), hold.until]);
+        times.flatten().filter(|time| *time > now).min()
+    }
+}
+
+/// Returns the routes with cut-off primaries marked. `run_dir` is `None` on a host without a node.
+pub(super) fn mark_cut_off(
+    mut routes: watch::Receiver<Arc<Routes>>,
+    run_dir: Option<&Path>,
+) -> watch::Receiver<Arc<Routes>> {
+    let Some(run_dir) = run_dir else { return routes };
+    let (sender, mut reports) = mpsc::channel(64);
+    tokio::spawn(receive_reports(run_dir.join(SOCKET), sender));
+    let (marked, result) = watch::channel(routes.borrow_and_update().clone());
+    tokio::spawn(async move {
+        let mut holds = Holds::default();
+        loop {
+            let (now, latest) = (Instant::now(), routes.borrow_and_update().clone());
+            let latest = holds.apply(latest, now);
+            marked.send_if_modified(|known| !Arc::ptr_eq(&std::mem::replace(known, latest), known));
+            let next = holds.next_change(now);
+            tokio::select! {
+                biased;
+                Some(report) = reports.recv() => holds.record(report, Instant::now()),
+                changed = routes.changed() => if changed.is_err() { return },
+                () = sleep_until(next.unwrap_or(now)), if next.is_some() => {}
+            }
+        }
+    });
+    result
+}
+
+async fn receive_reports(socket: PathBuf, reports: mpsc::Sender<Report>) {
+    while !reports.is_closed() {
+        if let Ok(stream) = UnixStream::connect(&socket).await {
+            let mut lines = BufReader::new(stream).lines();
+            while let Ok(Some(line)) = lines.next_line().await {
+                if let Some(report) = Report::parse(&line) {
+                    let _ = reports.send(report).await;
+                }
+            }
+        }
+        sleep(RECONNECT_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_proxy::Cluster;
+
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn is_cut_off(holds: &mut Holds, epoch: u64, now: Instant) -> bool {
+        let clusters = [("main".to_owned(), Cluster { epoch, ..Cluster::default() })].into();
+        holds.apply(Arc::new(Routes { clusters }), now).clusters["main"].cut_off
+    }
+
+    fn record(holds: &mut Holds, contact: Contact, now: Instant) {
+        let line = Report { cluster: "main".to_owned(), epoch: 3, contact }.to_string();
+        holds.record(Report::parse(&line).unwrap(), now);
+    }
+
+    #[test]
+    fn a_daemon_that_stops_reporting_makes_the_primary_count_as_cut_off() {
+        let (mut holds, start) = (Holds::default(), Instant::now());
+        let connected = Contact::Connected { valid_for: 2 * SECOND, lease_left: 3 * SECOND };
+        record(&mut holds, connected, start);
+        assert_eq!(holds.next_change(start), Some(start + 2 * SECOND));
+        let states = [1, 2, 4, 5].map(|s| is_cut_off(&mut holds, 3, start + s * SECOND));
+        assert_eq!(states, [false, true, true, false]);
+    }
+
+    #[test]
+    fn a_primary_stays_cut_off_until_another_report_or_epoch() {
+        let (mut holds, start) = (Holds::default(), Instant::now());
+        record(&mut holds, Contact::CutOff, start);
+        assert!(is_cut_off(&mut holds, 3, start + 1000 * SECOND));
+        record(&mut holds, Contact::Exclusive, start);
+        assert!(!is_cut_off(&mut holds, 3, start));
+        record(&mut holds, Contact::CutOff, start);
+        assert!(!is_cut_off(&mut holds, 4, start));
+        for unknown in ["", "main", "main x cut-off", "main 3 later", "main 3 connected 1"] {
+            assert_eq!(Report::parse(unknown), None, "{unknown}");
+        }
+    }
+}

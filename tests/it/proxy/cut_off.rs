@@ -1,0 +1,77 @@
+//! The proxy on a primary that is cut off from the other nodes, but not from its clients.
+
+use futures_util::future::join_all;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+use super::{AUTO, POOL, RW, enter, port};
+use crate::support::{
+    Cluster, Conn, HEAL, Node, Options, PrivateNetwork, SOON, application, until,
+};
+
+/// The status code of `GET /primary`; `None` while the daemon does not listen.
+async fn primary_check(node: &Node) -> Option<String> {
+    let mut stream = TcpStream::connect((node.host.as_str(), 8008)).await.ok()?;
+    stream.write_all(b"GET /primary HTTP/1.0\r\n\r\n").await.ok()?;
+    let mut status_line = [0; 12];
+    timeout(SOON, stream.read_exact(&mut status_line)).await.ok()?.ok()?;
+    Some(String::from_utf8_lossy(&status_line[9..]).into_owned())
+}
+
+#[test]
+fn a_cut_off_primary_answers_no_client_of_its_proxy() {
+    PrivateNetwork::run(3, |network| async {
+        let cluster = vec!["early_takeover = true".to_owned()];
+        // The old primary outlives the failover, and a slow restart of its daemon, on any machine.
+        let timing = vec!["ttl_ms = 30000".to_owned(), "suspect_ms = 20000".to_owned()];
+        let options = Options { cluster, timing, proxies: true, ..Options::default() };
+        let cluster = Cluster::start_on("a_cut_off_primary_answers", network, &options).await;
+        let (before, old) = (cluster.healed().await, cluster.primary().await);
+        let early = enter(port(old, RW)).await;
+        early.must("CREATE TABLE grants (n int)").await;
+
+        eprintln!("-- the daemon restarts, and the session stays with the proxy of the old one");
+        old.terminate_daemon().await;
+        assert_eq!(early.must("SELECT count(*) FROM grants").await, "0");
+        old.start();
+        until("the node says that it is primary", SOON, || async {
+            primary_check(old).await.filter(|code| code == "200")
+        })
+        .await;
+        cluster.healed().await;
+        let mut clients = join_all([RW, POOL, AUTO].map(|by| enter(port(old, by)))).await;
+        clients.push(early);
+        for client in &clients {
+            assert_eq!(client.must("SELECT count(*) FROM grants").await, "0");
+        }
+        assert!(!old.daemon_log().contains("is cut off"));
+
+        eprintln!("-- the primary is cut off, and its successor writes");
+        cluster.network().cut_from_peers(old.index);
+        let others = cluster.nodes.iter().filter(|node| node.index != old.index);
+        let others = application(&others.map(Node::sql).collect::<Vec<_>>(), true);
+        let new =
+            until("another member takes writes", HEAL, || async { Conn::open(&others).await.ok() })
+                .await;
+        new.must("INSERT INTO grants SELECT generate_series(0, 3)").await;
+        assert_eq!(primary_check(old).await.as_deref(), Some("503"));
+        let deletes = clients.iter().enumerate().map(async |(n, client)| {
+            client.rows(&format!("DELETE FROM grants WHERE n = {n} RETURNING n")).await
+        });
+        let mut deletes = std::pin::pin!(join_all(deletes));
+        // The old primary still runs, and tells a direct client that there is nothing to delete.
+        let direct = async { enter(old.sql()).await.must("DELETE FROM grants RETURNING n").await };
+        tokio::select! {
+            biased;
+            early = &mut deletes => panic!("answered while cut off: {early:?}"),
+            deleted = direct => assert_eq!(deleted, ""),
+        }
+        cluster.network().heal(old.index);
+        for deleted in timeout(HEAL, deletes).await.expect("an outcome") {
+            // A session moves to the new primary or ends.
+            assert!(deleted.as_ref().map_or(true, |rows| rows.len() == 1), "{deleted:?}");
+        }
+        assert!(cluster.healed().await.epoch() > before.epoch());
+    });
+}
