@@ -48,7 +48,7 @@ pub(crate) async fn go_on(mut session: Session, port: &Port, is_over: bool) -> O
         return None;
     }
     let is_on_primary = session.at.epoch.is_some() && !session.replicates;
-    if session.relay.withholds_replies() || (may_have_committed && is_on_primary) {
+    if session.relay.withholds_outcome() || (may_have_committed && is_on_primary) {
         end_with_unknown_outcome(session, port).await;
         return None;
     }

@@ -172,6 +172,10 @@ impl Way {
 struct Withheld {
     /// They answer a request.
     has_replies: bool,
+    /// That request may have committed.
+    may_commit: bool,
+    /// The number of ReadyForQuery messages among them.
+    ready_count: u32,
     /// The client has the beginning of the first one.
     splits_message: bool,
 }
@@ -306,7 +310,7 @@ impl Relay {
             if !answered && !asked {
                 self.control.note.open(!self.talk.is_idle());
                 let touched = self.is_touched();
-                if self.waits() && !touched {
+                if self.waits() && !touched && !self.withholds_replies() {
                     self.control.note.needs_primary(false);
                 }
                 if touched && !std::mem::replace(&mut self.is_told, true) {
@@ -323,7 +327,8 @@ impl Relay {
         if guard.is_full() {
             return Poll::Pending;
         }
-        let mut kind = Withheld { has_replies: false, splits_message: !down.frames.is_between() };
+        let mut kind =
+            Withheld { splits_message: !down.frames.is_between(), ..Withheld::default() };
         let (mut ends, moves) = (false, trace.is_some());
         let see = |tag, body: &[u8], _| {
             // An error that answers no request can only end the session.
@@ -332,10 +337,13 @@ impl Relay {
                 ends = true;
                 return Verdict::Stop;
             }
-            talk.received(tag, body);
             use backend::{NOTICE_RESPONSE, NOTIFICATION_RESPONSE, PARAMETER_STATUS};
-            kind.has_replies |=
-                !matches!(tag, NOTICE_RESPONSE | NOTIFICATION_RESPONSE | PARAMETER_STATUS);
+            if !matches!(tag, NOTICE_RESPONSE | NOTIFICATION_RESPONSE | PARAMETER_STATUS) {
+                kind.has_replies = true;
+                kind.may_commit |= may_commit(talk, trace.as_ref());
+                kind.ready_count += u32::from(tag == backend::READY_FOR_QUERY);
+            }
+            talk.received(tag, body);
             guard.observe(tag, body);
             // Before the client hears of it, and asks by another session.
             if let (Some(sight), backend::COMMAND_COMPLETE | backend::READY_FOR_QUERY) =
@@ -365,6 +373,8 @@ impl Relay {
         let is_first = !self.guard.is_holding();
         if self.guard.intercept(bytes) {
             self.withheld.has_replies |= kind.has_replies;
+            self.withheld.may_commit |= kind.may_commit;
+            self.withheld.ready_count += kind.ready_count;
             self.withheld.splits_message |= is_first && kind.splits_message;
             return Ok(());
         }
@@ -443,13 +453,18 @@ impl Relay {
 
     /// Whether an outstanding request may commit.
     pub(crate) fn may_commit(&self) -> bool {
-        let may_end_block = self.trace.as_ref().is_none_or(|trace| trace.may_commit);
-        self.talk.is_busy() && (may_end_block || !self.talk.is_within())
+        self.talk.is_busy() && may_commit(&self.talk, self.trace.as_ref())
     }
 
     /// Whether the server has answered a request, and the client has not been told.
-    pub(crate) fn withholds_replies(&self) -> bool {
+    fn withholds_replies(&self) -> bool {
         self.withheld.has_replies || self.withheld.splits_message
+    }
+
+    /// Whether the withheld replies cannot be replaced by errors that report a lost transaction.
+    pub(crate) fn withholds_outcome(&self) -> bool {
+        let Withheld { has_replies, may_commit, splits_message, .. } = self.withheld;
+        may_commit || splits_message || (has_replies && !self.talk.is_within())
     }
 
     /// The error by which the server ends the session, which the client has not seen; empty where there is none.
@@ -465,6 +480,7 @@ impl Relay {
     pub(crate) fn go_on(&mut self, server: Wire, mut news: Vec<u8>, loss: Loss) {
         self.server = server.stream;
         self.guard.discard_held();
+        self.withheld = Withheld::default();
         if self.own_query.take().is_some() {
             self.up.backlog = Backlog::default();
         }
@@ -480,7 +496,7 @@ impl Relay {
 
     /// What the client loses with its server; `None` where nobody can say that.
     pub(crate) fn loss(&self) -> Option<Loss> {
-        if self.withholds_replies() {
+        if self.withholds_outcome() {
             return None;
         }
         if self.rests() {
@@ -489,6 +505,7 @@ impl Relay {
         let may_commit = self.trace.as_ref().is_none_or(|trace| trace.may_commit);
         let is_whole = self.up.is_between() && self.down.is_between();
         let awaited = self.talk.awaited().filter(|_| is_whole && !may_commit)?;
+        let awaited = awaited + self.withheld.ready_count;
         self.talk.is_within().then_some(Loss::Transaction { awaited })
     }
 
@@ -586,6 +603,11 @@ impl Relay {
         }
         farewell(&mut client, &words).await;
     }
+}
+
+/// Whether the outstanding requests run outside a transaction block, or may end it.
+fn may_commit(talk: &Talk, trace: Option<&Trace>) -> bool {
+    !talk.is_within() || trace.is_none_or(|trace| trace.may_commit)
 }
 
 /// What a client loses with its server.

@@ -199,6 +199,9 @@ async fn begin(client: Wire, port: &Port, connected: &mut Connected) -> Option<B
             let state = Some(State::default());
             let replicates = start.replication != Replication::No;
             let keys = keys.filter(|_| port.kind == Kind::Rw);
+            if let Some(keys) = &keys {
+                keys.track(&open.control);
+            }
             let baggage = keys.map(|keys| Box::new(Baggage { start, keys, state }));
             relay.trace = baggage.as_ref().map(|_| Trace::default());
             let state_deadline = None;

@@ -106,8 +106,8 @@ impl ReplyGate {
             }
             // The end of an epoch must not release what was held in it.
             let is_active = cluster.primary.is_some() && !cluster.ended;
-            let applies = cluster.cut_off || cluster.epoch == state.epoch;
-            if is_active && applies && state.enter(cluster.epoch) {
+            let may_resume = is_active && cluster.epoch == state.epoch;
+            if (cluster.cut_off || may_resume) && state.enter(cluster.epoch) {
                 state.is_cut_off = cluster.cut_off;
             }
         });

@@ -29,7 +29,7 @@
 //! | on `order::LOOK`, with an idle server connection | [`take_barrier`](CommitGuard::take_barrier), and run it there |
 //!
 //! While [`is_holding`](CommitGuard::is_holding), the client has not seen what the server has answered: send it nothing
-//! else, and if the server or its epoch ends, end the session with 08007. After cancelling for a client that has left,
+//! else, and if the server or its epoch ends, end the session with 08007, unless nothing can have committed. After cancelling for a client that has left,
 //! keep reading and observing until `settle`. Dropping the guard earlier is safe, but costs a barrier, which stalls all
 //! clients if no standby is connected.
 
@@ -295,7 +295,7 @@ impl CommitGuard {
         Refusal::unknown(format!("the outcome of the last statement is unknown: {cause}"))
     }
 
-    /// Drops held messages that answer no request, such as notifications, when the session leaves their server.
+    /// Drops the held messages when the session moves on. The caller answers the requests among them with errors.
     pub(crate) fn discard_held(&mut self) {
         self.held = None;
     }

@@ -14,6 +14,7 @@ use crate::opening::{self, Opening, Start};
 use crate::place::Place;
 use crate::protocol::{backend, frontend};
 use crate::reach::Reach;
+use crate::refusal::field;
 use crate::relay::{Row, ask};
 use crate::scram::Keys;
 use crate::session::Port;
@@ -87,7 +88,12 @@ impl Connector {
         if let Some(keys) = &self.keys
             && let Err(failure) = login::log_in(&mut server, &Secret::Keys(keys.clone())).await
         {
-            self.is_rejected.store(matches!(failure, Failure::Words(_)), Ordering::Relaxed);
+            // Class 28 is "invalid authorization". Other errors, such as too many connections, pass.
+            if let Failure::Words(error) = failure
+                && field(&error[HEAD..], b'C').is_some_and(|code| code.starts_with("28"))
+            {
+                self.is_rejected.store(true, Ordering::Relaxed);
+            }
             return None;
         }
         loop {

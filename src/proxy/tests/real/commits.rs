@@ -275,9 +275,9 @@ async fn a_cut_off_primary_answers_nobody_until_contact_returns() {
     stalled.until_backends(1, "state = 'idle in transaction' AND query LIKE '%late%'").await;
     way.tell(Cluster { ended: true, ..connected });
     way.tell(led_by(2, &stalled.primary.server()));
-    // 40001 if the epoch ended before the proxy had read the reply.
-    let outcome = outcome(read).await;
-    assert!(outcome == "08007" || outcome == "40001", "{outcome}");
+    // The transaction cannot have committed, so the session continues.
+    assert_eq!(outcome(read).await, "40001");
+    assert_eq!(outcome(run(&open, "ROLLBACK")).await, "success");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -330,4 +330,55 @@ async fn a_state_query_that_hangs_does_not_end_the_session() {
     client.batch_execute("SET work_mem = '4MB'").await.expect("a setting");
     until("the session can move again", async || bound() == 0).await;
     assert_eq!(ask(&client, "SHOW work_mem").await, "4MB");
+}
+
+/// Sends messages, and returns the types of the replies up to the first with type `last`.
+async fn exchange(stream: &mut TcpStream, messages: &[(u8, &str)], last: char) -> String {
+    let encode = |(tag, body): &(u8, &str)| {
+        [&[*tag][..], &(body.len() as u32 + 4).to_be_bytes(), body.as_bytes()].concat()
+    };
+    let messages: Vec<u8> = messages.iter().flat_map(encode).collect();
+    stream.write_all(&messages).await.expect("a connection");
+    let mut tags = String::new();
+    while !tags.ends_with(last) {
+        tags.push(timeout(SOON, stream.read_u8()).await.expect(&tags).expect(&tags).into());
+        let mut body = vec![0; stream.read_u32().await.expect("a length") as usize - 4];
+        stream.read_exact(&mut body).await.expect("a body");
+    }
+    tags
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_session_is_idle_after_a_flush_or_a_failed_copy() {
+    let stalled = Stalled::start(Credentials::Known).await;
+    stalled.resume().await;
+    let tables = "CREATE TABLE early (k int); \
+                  CREATE FUNCTION fail() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE ''no''; END'; \
+                  CREATE TRIGGER fail BEFORE INSERT ON early EXECUTE FUNCTION fail()";
+    stalled.client(tables).await;
+    let way = &stalled.way;
+    // An error before the first row has both Syncs answered, an error in a row only the second.
+    for (epoch, table, replies) in [(1, "early", "12GEZZ"), (2, "t", "12GEZ")] {
+        let mut stream = TcpStream::connect(way.rw).await.expect("a connection");
+        drop(config(way.rw, USER).connect_raw(&mut stream, NoTls).await.expect("a session"));
+        // The name makes the proxy query the session's state as soon as it believes it idle.
+        let parse = format!("load\0COPY {table} FROM STDIN\0\0\0");
+        let copy = [
+            (b'P', parse.as_str()),
+            (b'B', "\0load\0\0\0\0\0\0\0"),
+            (b'E', "\0\0\0\0\0"),
+            (b'S', ""),
+            (b'd', "no number\n"),
+            (b'c', ""),
+            (b'S', ""),
+        ];
+        let mut received = exchange(&mut stream, &copy, 'Z').await;
+        received += &exchange(&mut stream, &[(b'Q', "SELECT 1\0"), (b'H', "")], 'C').await;
+        received += &exchange(&mut stream, &[], 'Z').await;
+        assert_eq!(received, format!("{replies}TDCZ"));
+        way.drain(led_by(epoch, &stalled.primary.server())).await;
+        way.tell(led_by(epoch + 1, &stalled.primary.server()));
+        let after_move = exchange(&mut stream, &[(b'Q', "SELECT 1\0")], 'Z').await;
+        assert_eq!(after_move.trim_start_matches('S'), "TDCZ");
+    }
 }
