@@ -105,6 +105,7 @@ impl Chooser<'_> {
             return Some(probe(self, Probe::CustomSetting, harmless, "SHOW app.tenant"));
         }
         if self.uses(Feature::Sequences, 20) {
+            self.session.may_be_pinned = true;
             let failing = "SELECT {lastval()|currval('numbers')}";
             return Some(if self.session.took_number {
                 query(&self.random.expand(failing))

@@ -33,6 +33,9 @@ use std::time::{Duration, Instant};
 
 use cluster::{Cluster, Port};
 
+/// One seed in this many waits until the pool is empty.
+const DRAIN_INTERVAL: u64 = 25;
+
 fn option(name: &str) -> Option<u64> {
     let name = format!("QUORATE_DIFFERENTIAL_{name}");
     let value = std::env::var(&name).ok().filter(|value| !value.is_empty())?;
@@ -65,7 +68,8 @@ fn compare(port: Port, default_seeds: u64) {
     let mut differing = Vec::new();
     for seed in from..from + count {
         let program = runner::record(&mut cluster, seed);
-        if let Err(difference) = runner::replay(&mut cluster, port, &program) {
+        let until_drained = seed % DRAIN_INTERVAL == 1;
+        if let Err(difference) = runner::replay(&mut cluster, port, &program, until_drained) {
             let report = report::describe(&program, &difference, single.is_some());
             eprintln!("seed {seed} on {port:?}:\n{report}\n");
             differing.push(seed);

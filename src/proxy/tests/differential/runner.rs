@@ -158,7 +158,13 @@ pub fn record(cluster: &mut Cluster, seed: u64) -> Program {
     Program { features: generator.features, records }
 }
 
-pub fn replay(cluster: &mut Cluster, port: Port, program: &Program) -> Result<(), Difference> {
+/// With `until_drained`, also waits the seconds until the proxy has closed the connections that no client needs.
+pub fn replay(
+    cluster: &mut Cluster,
+    port: Port,
+    program: &Program,
+    until_drained: bool,
+) -> Result<(), Difference> {
     let mut run = Run::new(cluster, port);
     let mut role_default_changed = [false; CLIENTS];
     for (index, record) in program.records.iter().enumerate() {
@@ -171,9 +177,11 @@ pub fn replay(cluster: &mut Cluster, port: Port, program: &Program) -> Result<()
         run.replay(record, changed[record.step.client])
             .map_err(|fault| Difference { index, fault })?;
     }
-    drop(run);
-    wait_until(|| cluster.monitor.check_backends(0, 0)).map_err(|text| Difference {
+    if !until_drained {
+        return Ok(());
+    }
+    wait_until(|| run.cluster.monitor.check_backends(0, 0)).map_err(|text| Difference {
         index: program.records.len() - 1,
-        fault: Fault::State(format!("after the proxy stopped: {text}")),
+        fault: Fault::State(format!("after the last client left: {text}")),
     })
 }

@@ -7,6 +7,9 @@ use crate::reply::Reply;
 use crate::request::Request;
 use crate::step::Action;
 
+/// The reported parameters that decide how PostgreSQL reads the constants in a statement.
+const AFFECT_CONSTANTS: [&str; 4] = ["TimeZone", "DateStyle", "IntervalStyle", "client_encoding"];
+
 /// The protocol state, which decides what the client may send next.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Phase {
@@ -45,6 +48,8 @@ pub struct Session {
     pub unnamed_is_reserved: bool,
     /// The statement with date literals is prepared, and the settings that it depends on are unchanged since.
     pub literal_is_stable: bool,
+    /// A statement pins its session once the settings under which it was parsed have changed.
+    pub has_parsed: bool,
     /// The open transaction has called `nextval()`.
     pub took_number: bool,
 }
@@ -60,6 +65,7 @@ impl Session {
         match action {
             Action::StartSleep(_) => self.phase = Phase::Sleeping,
             Action::Exchange(requests, _) => {
+                self.has_parsed |= requests.iter().any(|r| matches!(r, Request::Parse { .. }));
                 if let ([Request::Query(_)], Phase::Ready) = (&requests[..], self.phase) {
                     self.unnamed_is_reserved = false;
                 }
@@ -75,8 +81,11 @@ impl Session {
                     self.took_number &= *status == 'T';
                 }
                 Reply::Error { .. } => self.phase = Phase::FailedBatch,
-                Reply::Parameter { name, .. } if name == "TimeZone" || name == "DateStyle" => {
+                Reply::Parameter { name, .. }
+                    if self.steps > 1 && AFFECT_CONSTANTS.contains(&&**name) =>
+                {
                     self.literal_is_stable = false;
+                    self.may_be_pinned |= self.has_parsed;
                 }
                 Reply::Other { kind: backend::COPY_IN_RESPONSE, .. } => self.phase = Phase::CopyIn,
                 Reply::Other { text, .. } if text == "COMMIT" || text == "ROLLBACK" => {

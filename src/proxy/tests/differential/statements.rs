@@ -192,14 +192,14 @@ const CURSORS: &[Template] = &[
 ];
 
 const SEQUENCES: &[Template] = &[
-    sql("SELECT nextval('numbers'), lastval(), currval('numbers')"),
+    sql("SELECT nextval('numbers'), lastval(), currval('numbers')").pins(),
     sql("{INSERT INTO numbered DEFAULT VALUES|INSERT INTO effects VALUES ('number', '')}"),
     sql("SELECT * FROM {takes_number|number_state}"),
     sql("SELECT last_value FROM numbers"),
 ];
 
 const SEED: &[Template] =
-    &[sql("SELECT setseed(0.5), random()"), sql("INSERT INTO effects VALUES ('seed', '')")];
+    &[sql("SELECT setseed(0.5), random()").pins(), sql("INSERT INTO effects VALUES ('seed', '')")];
 
 const READ_ONLY: &[Template] = &[
     sql("BEGIN {|ISOLATION LEVEL REPEATABLE READ }READ ONLY"),
