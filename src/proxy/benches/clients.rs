@@ -6,7 +6,7 @@
 //! its spread. `auto_port` reads at a standby, so `ro_port` stands beside it.
 //!
 //! `cargo bench -p quorate-proxy -- --seconds 5 --rounds 5 --way pool_port --case prepared`; without `--way` and
-//! `--case` all are measured. With `--idle 10000` (after `ulimit -n 20000`) it measures instead how much memory so many
+//! `--case` all are measured. `--slice` sets `time_slice_ms`. With `--idle 10000` (after `ulimit -n 20000`) it measures instead how much memory so many
 //! clients need that are connected and do nothing.
 
 // Real processes take real time.
@@ -186,8 +186,9 @@ fn copy(port: u16) -> f64 {
     begun.elapsed().as_secs_f64()
 }
 
-fn tps(text: &str) -> f64 {
-    let line = text.lines().find_map(|line| line.strip_prefix("tps = "));
+/// The number after `label` in pgbench's report.
+fn reported(text: &str, label: &str) -> f64 {
+    let line = text.lines().find_map(|line| line.strip_prefix(label));
     let line = line.expect("the time was over before all clients were connected: raise --seconds");
     line.split_whitespace().next().and_then(|n| n.parse().ok()).expect("a number")
 }
@@ -198,15 +199,19 @@ fn quantile(all: impl Iterator<Item = f64>, share: f64) -> f64 {
     all.get(((all.len() as f64 - 1.0) * share).round() as usize).copied().unwrap_or_default()
 }
 
-/// Transactions a second, and how long half of them and 99 of 100 took, in milliseconds.
-fn transact(port: u16, arguments: &[&str]) -> [f64; 3] {
+/// Transactions per second, their number, and their median and 99th percentile latency in milliseconds.
+fn transact(port: u16, arguments: &[&str]) -> [f64; 4] {
     let dir = tempfile::tempdir().expect("a directory");
     let log = format!("--log-prefix={}/log", dir.path().display());
-    let tps = tps(&pgbench(port, &[arguments, &["-l", "--sampling-rate=0.2", &log]].concat()));
+    let report = pgbench(port, &[arguments, &["-l", "--sampling-rate=0.2", &log]].concat());
+    let (tps, count) = (
+        reported(&report, "tps = "),
+        reported(&report, "number of transactions actually processed: "),
+    );
     let file = std::fs::read_dir(&dir).expect("a directory").flatten().next().expect("a log");
     let text = std::fs::read_to_string(file.path()).expect("a log");
     let times = || text.lines().filter_map(|line| line.split(' ').nth(2)?.parse::<f64>().ok());
-    [tps, quantile(times(), 0.5) / 1000.0, quantile(times(), 0.99) / 1000.0]
+    [tps, count, quantile(times(), 0.5) / 1000.0, quantile(times(), 0.99) / 1000.0]
 }
 
 /// Measures the ways in turns, and shows the medians, with the spread of the first figure.
@@ -322,7 +327,10 @@ fn main() {
         user_clients_max: None,
         address_clients_max: None,
         pool_size: 20,
-        pool: PoolSettings::default(),
+        pool: PoolSettings {
+            time_slice: Duration::from_millis(number("--slice", 20).into()),
+            ..PoolSettings::default()
+        },
         encryption_required: false,
         server_encryption: ServerEncryption::Prefer,
         balancers: Vec::new(),
@@ -374,20 +382,23 @@ fn main() {
     }
     let loads = [("select-only", "simple"), ("select-only", "prepared"), ("tpcb-like", "simple")];
     let cases = loads.iter().flat_map(|(script, mode)| {
-        [1, 16, 64].map(|clients| format!("-b {script} -M {mode} -c {clients}"))
+        [1, 16, 64, 200].map(|clients| format!("-b {script} -M {mode} -c {clients}"))
     });
     for case in cases.chain(["-b select-only -C -c 4".to_owned()]) {
         let can = |way: &&Way| match way.name {
             "PgBouncer, transaction" => !case.contains("prepared"),
             "ro_port" => case.contains("select-only"),
+            "PgBouncer, session" | PGPOOL => !case.ends_with("200"),
             _ => true,
         };
+        // pgbench's duration includes the logins.
+        let seconds = seconds + if case.ends_with("200") { 5 } else { 0 };
         let arguments = format!("-n {case} -T {seconds}");
         let arguments: Vec<&str> = arguments.split(' ').collect();
         let heads = ["tps", "CPU ms for 1,000", "p50 ms", "p99 ms"];
         compare(&case, &heads, &ways.iter().filter(can).collect::<Vec<_>>(), |way| {
-            let ([tps, p50, p99], took) = way.measure(|port| transact(port, &arguments));
-            vec![tps, took * 1000.0 / (tps * f64::from(seconds)), p50, p99]
+            let ([tps, count, p50, p99], took) = way.measure(|port| transact(port, &arguments));
+            vec![tps, took * 1000.0 / count, p50, p99]
         });
     }
     compare("a copy of 1 GB", &["MB/s", "CPU ms"], &ways.iter().collect::<Vec<_>>(), |way| {
