@@ -133,3 +133,59 @@ async fn every_statement_works_and_has_its_effect_once() {
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_only_the_primary_knows_is_answered_by_the_primary() {
+    use super::pool_fixture::answer;
+    let (a, b, _way, auto) = spread(Consistency::Session).await;
+    let holder = enter(SocketAddr::from(([127, 0, 0, 1], a.port))).await;
+    let views = "SELECT pg_advisory_lock(9), nextval('s'); \
+        CREATE VIEW senders AS SELECT count(*) FROM pg_stat_replication; \
+        CREATE VIEW nested AS TABLE senders; \
+        CREATE VIEW locked AS SELECT pg_try_advisory_xact_lock(9); \
+        CREATE TABLE guarded AS SELECT 1 AS n; \
+        ALTER TABLE guarded ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY; \
+        CREATE POLICY p ON guarded USING (pg_try_advisory_xact_lock(9))";
+    holder.batch_execute(views).await.expect("views");
+    let standby = b.superuser().await;
+    until("it has replayed them", async || {
+        answer(&standby, "SELECT count(*) FROM pg_policy").await == "1"
+    })
+    .await;
+    let read_only = ["BEGIN READ ONLY", "TABLE place"];
+    for (before, query, expected) in [
+        (&[][..], "SELECT last_value FROM s", "1"),
+        (&[], "TABLE nested", "1"),
+        (&[], "TABLE locked", "f"),
+        (&[], "SELECT count(*) FROM guarded", "0"),
+        (&read_only, "SELECT pg_try_advisory_xact_lock(9)", "f"),
+        (&read_only, "TABLE locked", "f"),
+        (&read_only, "SELECT last_value FROM s", "1"),
+        (&read_only, "SELECT n FROM unlogged", "0"),
+        (&read_only, "NOTIFY news", ""),
+        (&read_only, "INSERT INTO t VALUES (1)", "25006"),
+        (&["BEGIN READ ONLY"], "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE", ""),
+        (&["BEGIN READ ONLY", "SELECT 1 / 0"], "SELECT nextval('s')", "25P02"),
+        (
+            &["BEGIN READ ONLY", "SELECT pg_advisory_lock(8)", "COMMIT"],
+            "DELETE FROM t WHERE false",
+            "",
+        ),
+        (&["BEGIN /* not read only */", "SELECT 1"], "DELETE FROM t WHERE false", ""),
+        (
+            &["SET default_transaction_isolation = serializable", "SET work_mem = '3MB'"],
+            "TABLE t",
+            "0",
+        ),
+    ] {
+        let client = enter(auto).await;
+        for sql in before {
+            let answered = answer(&client, sql).await;
+            assert!(
+                *sql != "TABLE place" || answered == b.port.to_string(),
+                "it began on the standby"
+            );
+        }
+        assert_eq!(answer(&client, query).await, expected, "{before:?} {query}");
+    }
+}

@@ -22,22 +22,22 @@ async fn hear(stream: &mut TcpStream) -> Option<(u8, Vec<u8>)> {
 }
 
 /// A client that says what no driver would.
-struct Bare(TcpStream);
+pub(super) struct Bare(TcpStream);
 
 impl Bare {
-    async fn enter(port: SocketAddr) -> Bare {
+    pub(super) async fn enter(port: SocketAddr) -> Bare {
         let mut stream = TcpStream::connect(port).await.expect("a way");
         drop(config(port, USER).connect_raw(&mut stream, NoTls).await.expect("a session"));
         Bare(stream)
     }
 
-    async fn say(&mut self, messages: &[(u8, &[u8])]) {
+    pub(super) async fn say(&mut self, messages: &[(u8, &[u8])]) {
         let said: Vec<u8> = messages.iter().flat_map(|(tag, body)| message(*tag, body)).collect();
         self.0.write_all(&said).await.expect("room");
     }
 
     /// The SQLSTATE of the answer; empty where all went well.
-    async fn outcome(&mut self) -> String {
+    pub(super) async fn outcome(&mut self) -> String {
         let mut outcome = String::new();
         while let Some((tag, whole)) = hear(&mut self.0).await {
             match tag {
@@ -49,15 +49,15 @@ impl Bare {
         outcome
     }
 
-    async fn ask(&mut self, messages: &[(u8, &[u8])]) -> String {
+    pub(super) async fn ask(&mut self, messages: &[(u8, &[u8])]) -> String {
         self.say(messages).await;
         self.outcome().await
     }
 }
 
-const BIND: (u8, &[u8]) = (b'B', b"\0\0\0\0\0\0\0\0");
-const EXECUTE: (u8, &[u8]) = (b'E', b"\0\0\0\0\0");
-const SYNC: (u8, &[u8]) = (b'S', b"");
+pub(super) const BIND: (u8, &[u8]) = (b'B', b"\0\0\0\0\0\0\0\0");
+pub(super) const EXECUTE: (u8, &[u8]) = (b'E', b"\0\0\0\0\0");
+pub(super) const SYNC: (u8, &[u8]) = (b'S', b"");
 
 /// A client, and what it is told without having asked: notices and notifications.
 async fn attentive(port: SocketAddr) -> (Client, mpsc::UnboundedReceiver<String>) {

@@ -1,0 +1,65 @@
+//! A primary behind a pool, for tests in which clients take a connection from each other.
+
+use tokio_postgres::SimpleQueryMessage;
+
+use super::*;
+
+pub(super) struct Pooled {
+    pub(super) primary: Postgres,
+    /// A direct session of the superuser.
+    pub(super) admin: Client,
+    pub(super) way: Way,
+    pub(super) port: SocketAddr,
+}
+
+impl Pooled {
+    /// The pool has one connection, unless `change` says otherwise. The user owns what `schema` creates.
+    pub(super) async fn start(schema: &str, change: impl FnOnce(&mut Settings)) -> Pooled {
+        let primary = Postgres::primary();
+        server::psql(primary.port, "", schema).expect("a schema");
+        let (way, port) = pool::shares(&primary, |settings| {
+            settings.pool_size = 1;
+            change(settings);
+        });
+        Pooled { admin: primary.superuser().await, primary, way, port }
+    }
+
+    pub(super) async fn client(&self, setup: &str) -> Client {
+        let client = enter(self.port).await;
+        client.batch_execute(setup).await.expect(setup);
+        client
+    }
+
+    /// Has another client use the pool.
+    pub(super) async fn interpose(&self) {
+        self.client("SELECT 1").await;
+    }
+
+    pub(super) async fn administer(&self, sql: &str) {
+        self.admin.batch_execute(sql).await.expect(sql);
+    }
+
+    /// The number of the user's backends that meet a condition on `pg_stat_activity`.
+    pub(super) async fn backends(&self, condition: &str) -> usize {
+        let sql = format!(
+            "SELECT count(*)::text FROM pg_stat_activity WHERE usename = 'app' AND {condition}"
+        );
+        ask(&self.admin, &sql).await.parse().expect("a number")
+    }
+
+    pub(super) async fn until_backends(&self, count: usize, condition: &str) {
+        until(condition, async || self.backends(condition).await == count).await;
+    }
+}
+
+/// The first value that a simple query returns, or the SQLSTATE of its error.
+pub(super) async fn answer(client: &Client, sql: &str) -> String {
+    let first = |message: &SimpleQueryMessage| match message {
+        SimpleQueryMessage::Row(row) => Some(row.get(0).unwrap_or_default().to_owned()),
+        _ => None,
+    };
+    match tokio::time::timeout(2 * SOON, client.simple_query(sql)).await.expect(sql) {
+        Ok(messages) => messages.iter().find_map(first).unwrap_or_default(),
+        Err(error) => told(&error).0,
+    }
+}

@@ -1,0 +1,244 @@
+//! Session state stays with its client, however it was created.
+
+use super::pool_fixture::{Pooled, answer};
+use super::*;
+
+/// An INSERT into `run` executes its value, so the statement's text does not show what it does.
+const HIDDEN: &str = "CREATE TABLE run (command bytea); CREATE SEQUENCE s; \
+    CREATE FUNCTION run() RETURNS trigger LANGUAGE plpgsql AS \
+    $$BEGIN EXECUTE convert_from(new.command, 'UTF8'); RETURN NULL; END$$; \
+    CREATE TRIGGER run BEFORE INSERT ON run FOR EACH ROW EXECUTE FUNCTION run()";
+
+fn hidden(command: &str) -> String {
+    let hex: String = command.bytes().map(|byte| format!("{byte:02x}")).collect();
+    format!("INSERT INTO run VALUES ('\\x{hex}')")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_a_trigger_leaves_stays_with_its_client() {
+    let policy = "CREATE TABLE docs (tenant text); INSERT INTO docs VALUES ('a'); \
+        ALTER TABLE docs ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY; \
+        CREATE POLICY own ON docs USING (tenant = current_setting('app.tenant', true))";
+    let pooled = Pooled::start(&format!("{HIDDEN}; {policy}"), |_| {}).await;
+    pooled.administer("CREATE ROLE reader; GRANT reader TO app; CREATE EXTENSION dblink").await;
+    pooled
+        .administer(
+            "GRANT EXECUTE ON FUNCTION dblink_connect_u(text), dblink_connect_u(text, text) TO app",
+        )
+        .await;
+    let remote =
+        format!("'host=127.0.0.1 port={} user=postgres dbname=postgres'", pooled.primary.port);
+    // What the first client does, a query, and its answers for another client and for the first one.
+    for (command, query, other, own) in [
+        ("SET app.tenant = 'a'", "SELECT count(*) FROM docs", "0", "1"),
+        ("SET work_mem = '3MB'", "SHOW work_mem", "4MB", "3MB"),
+        ("SET ROLE reader", "SELECT current_user", "app", "reader"),
+        ("CREATE TEMP TABLE mine AS SELECT 7", "TABLE mine", "42P01", "7"),
+        (
+            "CREATE FUNCTION pg_temp.f() RETURNS int LANGUAGE sql AS 'SELECT 7'",
+            "SELECT pg_temp.f()",
+            "3F000",
+            "7",
+        ),
+        ("CREATE DOMAIN pg_temp.d AS int", "SELECT 7::pg_temp.d", "3F000", "7"),
+        ("SELECT pg_advisory_lock(1)", "SELECT pg_try_advisory_xact_lock(1)", "f", "t"),
+        ("LISTEN news", "SELECT count(*) FROM pg_listening_channels()", "0", "1"),
+        ("DECLARE c CURSOR WITH HOLD FOR SELECT 7", "FETCH c", "34000", "7"),
+        ("PREPARE p AS SELECT 7", "EXECUTE p", "26000", "7"),
+        ("SELECT nextval('s')", "SELECT lastval()", "55000", "55000"),
+        (
+            &format!("SELECT dblink_connect_u('k', {remote})"),
+            "SELECT dblink_exec('k', 'RESET ALL')",
+            "08001",
+            "RESET",
+        ),
+        (
+            &format!("SELECT dblink_connect_u({remote})"),
+            "SELECT dblink_exec('RESET ALL')",
+            "08003",
+            "RESET",
+        ),
+        ("DEALLOCATE ALL", "SELECT 7", "7", "7"),
+    ] {
+        // Once the first client stays, and once it leaves.
+        for stays in [true, false] {
+            let first = Some(pooled.client(&hidden(command)).await).filter(|_| stays);
+            let second = enter(pooled.port).await;
+            // A temporary schema outlives its objects, and dblink takes an unknown name for a connection string.
+            let unify = |answer: String| match answer.as_str() {
+                "42883" | "42704" => "3F000".to_owned(),
+                "2F003" => "08001".to_owned(),
+                _ => answer,
+            };
+            if !stays && other == "f" {
+                until("the lock is released", async || answer(&second, query).await == "t").await;
+            } else {
+                assert_eq!(unify(answer(&second, query).await), other, "{command}, stays: {stays}");
+            }
+            drop(second);
+            if let Some(first) = first {
+                assert_eq!(answer(&first, query).await, own, "{command}");
+            }
+            until("all have left", async || pooled.way.proxy.clients() == 0).await;
+        }
+    }
+    let mut numbers = Vec::new();
+    for _ in 0..2 {
+        drop(pooled.client(&hidden("SELECT setseed(0.5)")).await);
+        numbers.push(answer(&enter(pooled.port).await, "SELECT random()").await);
+    }
+    assert_ne!(numbers[0], numbers[1]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_never_gets_its_outdated_state_back() {
+    let enter_tenant = "CREATE FUNCTION enter(text) RETURNS text LANGUAGE sql AS \
+        $$SELECT set_config('app.tenant', $1, false)$$";
+    let pooled =
+        Pooled::start(&format!("{HIDDEN}; {enter_tenant}"), |settings| settings.pool_size = 2)
+            .await;
+    let (client, others) =
+        (enter(pooled.port).await, [enter(pooled.port).await, enter(pooled.port).await]);
+    let long = format!("SELECT '{}'; SET \"app\".\"tenant\" = 'd'", "x".repeat(300_000));
+    for (change, tenant) in [
+        ("SELECT enter('a')", "a"),
+        ("SELECT enter('b')", "b"),
+        (&hidden("SET app.tenant = 'c'"), "c"),
+        (&long, "d"),
+        (&hidden("RESET app.tenant"), ""),
+    ] {
+        client.batch_execute(change).await.expect("a tenant");
+        for kept in [0, 1] {
+            // Both connections are taken from it, and it gets each of them in turn.
+            for other in &others {
+                other.batch_execute("BEGIN").await.expect("a transaction");
+            }
+            others[1 - kept].batch_execute("COMMIT").await.expect("an end");
+            assert_eq!(answer(&client, "SHOW app.tenant").await, tenant);
+            others[kept].batch_execute("COMMIT").await.expect("an end");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_connection_is_not_passed_on_where_an_extension_may_keep_state() {
+    // isn_weak() sets a variable of the library. Since PostgreSQL 18 that is a setting.
+    for is_declared in [false, true] {
+        let stateless = is_declared.then(|| "isn".to_owned());
+        let pooled =
+            Pooled::start("", |settings| settings.pool.stateless_extensions.extend(stateless))
+                .await;
+        pooled.interpose().await;
+        pooled.administer("CREATE EXTENSION isn").await;
+        let (first, second) =
+            (pooled.client("SELECT isn_weak(true)").await, enter(pooled.port).await);
+        let backend = answer(&first, "SELECT pg_backend_pid()").await;
+        assert_eq!(answer(&second, "SELECT pg_backend_pid()").await == backend, is_declared);
+        assert!(is_declared || answer(&second, "SELECT isn_weak()").await == "f");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_statement_means_what_it_meant_at_its_parse() {
+    let pooled = Pooled::start("CREATE TABLE m (v date); CREATE TABLE r (a int)", |_| {}).await;
+    let epoch = "SELECT date_part('epoch', timestamptz '1970-01-01 00:00')::text";
+    let (utc, tokyo) = (
+        pooled.client("SET timezone = UTC").await,
+        pooled.client("SET timezone = 'Asia/Tokyo'").await,
+    );
+    let (in_utc, in_tokyo) =
+        (utc.prepare(epoch).await.expect("it"), tokyo.prepare(epoch).await.expect("it"));
+    utc.batch_execute("SET timezone = 'America/New_York'").await.expect("a setting");
+    for _ in 0..2 {
+        for (client, statement, seconds) in [(&utc, &in_utc, "0"), (&tokyo, &in_tokyo, "-32400")] {
+            assert_eq!(
+                client.query_one(statement, &[]).await.expect("a row").get::<_, &str>(0),
+                seconds
+            );
+        }
+    }
+
+    let (old, insert) = (enter(pooled.port).await, "INSERT INTO m VALUES ($1)");
+    let (before, all) =
+        (old.prepare(insert).await.expect("it"), old.prepare("TABLE r").await.expect("it"));
+    pooled
+        .administer("ALTER TABLE m ALTER v TYPE timestamp; ALTER TABLE r ALTER a TYPE real")
+        .await;
+    let new = enter(pooled.port).await;
+    assert_eq!(new.prepare(insert).await.expect("it").params()[0].name(), "timestamp");
+    assert_eq!(before.params()[0].name(), "date");
+    // Its rows would be misread as integers.
+    for _ in 0..2 {
+        let error = old.query(&all, &[]).await.unwrap_err();
+        let routine = error.as_db_error().and_then(|error| error.routine());
+        assert_eq!((told(&error).0.as_str(), routine), ("0A000", Some("RevalidateCachedQuery")));
+    }
+    let listed = "SELECT string_agg(parameter_types::text, ' ') FROM pg_prepared_statements";
+    drop(all);
+    assert_eq!(answer(&old, listed).await, "{date}");
+    assert_eq!(answer(&enter(pooled.port).await, listed).await, "");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lastval_follows_an_insert_once_a_client_has_used_it() {
+    let pooled = Pooled::start("CREATE TABLE t (id serial)", |_| {}).await;
+    let insert = "INSERT INTO t DEFAULT VALUES RETURNING id";
+    let (client, other) = (pooled.client(insert).await, enter(pooled.port).await);
+    assert_eq!(answer(&client, "SELECT lastval()").await, "1");
+    for _ in 0..3 {
+        let id = answer(&client, insert).await;
+        other.batch_execute(insert).await.expect("a row");
+        assert_eq!(answer(&client, "SELECT lastval()").await, id);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_failure_of_the_proxys_statements_does_not_end_the_session() {
+    let pooled = Pooled::start("CREATE TABLE t (n int)", |_| {}).await;
+    pooled
+        .administer("REVOKE SELECT ON pg_settings, pg_locks, pg_roles, pg_database FROM PUBLIC")
+        .await;
+    pooled.administer("CREATE ROLE reader; GRANT reader TO app").await;
+
+    let client = pooled.client("SET work_mem = '3MB'; PREPARE p AS TABLE t").await;
+    pooled.client("DROP TABLE t").await;
+    assert_eq!(answer(&client, "SHOW work_mem").await, "3MB");
+    assert_eq!(answer(&client, "EXECUTE p").await, "42P01");
+    assert_eq!(answer(&client, "DEALLOCATE p").await, "");
+    assert_eq!(answer(&client, "EXECUTE p").await, "26000");
+
+    // This cannot be set on a connection that has used a temporary table.
+    client.batch_execute("SET temp_buffers = '16MB'").await.expect("a setting");
+    pooled.client("BEGIN; CREATE TEMP TABLE x ON COMMIT DROP AS SELECT 1; COMMIT").await;
+    assert_eq!(answer(&client, "SHOW temp_buffers").await, "16MB");
+
+    client.batch_execute("SET statement_timeout = 1").await.expect("a setting");
+    pooled.interpose().await;
+    until("a statement is quick enough", async || {
+        answer(&client, "SHOW statement_timeout").await == "1ms"
+    })
+    .await;
+
+    // No connection can be given this role any more. The statement must not run as the user instead.
+    let client = pooled.client("SET ROLE reader").await;
+    pooled.interpose().await;
+    pooled.administer("REVOKE reader FROM app").await;
+    assert_eq!(answer(&client, "SELECT current_user").await, "55000");
+    assert_eq!(answer(&client, "DISCARD ALL").await, "");
+    assert_eq!(answer(&client, "SELECT current_user").await, "app");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_reset_returns_to_the_application_name_of_the_login() {
+    let pooled = Pooled::start("", |_| {}).await;
+    let mut config = config(pooled.port, USER);
+    let (client, connection) =
+        config.application_name("shop").connect(NoTls).await.expect("a session");
+    tokio::spawn(connection);
+    for reset in ["DISCARD ALL", "RESET ALL", "RESET application_name"] {
+        client.batch_execute("SET application_name = other").await.expect("a name");
+        client.batch_execute(reset).await.expect(reset);
+        assert_eq!(answer(&client, "SHOW application_name").await, "shop", "{reset}");
+        assert_eq!(answer(&enter(pooled.port).await, "SHOW application_name").await, "");
+    }
+}

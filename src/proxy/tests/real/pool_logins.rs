@@ -1,0 +1,78 @@
+//! A login to a pool is judged as PostgreSQL would judge it now, and established sessions do not depend on it.
+
+use super::pool_fixture::{Pooled, answer};
+use super::*;
+
+/// What a new client gets for a query: its answer, or the SQLSTATE with which it is refused.
+async fn on_login(port: SocketAddr, sql: &str) -> String {
+    match open(port, USER).await {
+        Ok(client) => answer(&client, sql).await,
+        Err(error) => told(&error).0,
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_login_gets_what_a_direct_login_gets() {
+    let pooled = Pooled::start("CREATE TABLE own AS SELECT 7", |_| {}).await;
+    let direct = SocketAddr::from(([127, 0, 0, 1], pooled.primary.port));
+    let replace =
+        format!("ALTER ROLE app RENAME TO former; CREATE ROLE app LOGIN PASSWORD '{PASSWORD}'");
+    let become_superuser = "SET SESSION AUTHORIZATION postgres; SELECT current_user";
+    // It keeps the pool and its connection in use.
+    let established = enter(pooled.port).await;
+    for (change, query) in [
+        ("ALTER ROLE app SUPERUSER", become_superuser),
+        ("ALTER ROLE app NOSUPERUSER", become_superuser),
+        ("ALTER ROLE app SET timezone = 'Asia/Tokyo'", "SHOW timezone"),
+        ("ALTER DATABASE postgres SET work_mem = '3MB'", "SHOW work_mem"),
+        ("ALTER ROLE app RESET ALL", "SHOW timezone"),
+        ("REVOKE CONNECT ON DATABASE postgres FROM PUBLIC", "SELECT 1"),
+        ("GRANT CONNECT ON DATABASE postgres TO PUBLIC", "SELECT 1"),
+        ("ALTER ROLE app CONNECTION LIMIT 0", "SELECT 1"),
+        ("ALTER ROLE app CONNECTION LIMIT -1", "SELECT 1"),
+        ("ALTER DATABASE postgres CONNECTION LIMIT 0", "SELECT 1"),
+        ("ALTER DATABASE postgres CONNECTION LIMIT -1", "SELECT 1"),
+        (&replace, "TABLE own"),
+    ] {
+        assert_eq!(on_login(pooled.port, "SELECT 1").await, on_login(direct, "SELECT 1").await);
+        pooled.administer(change).await;
+        for _ in 0..2 {
+            assert_eq!(
+                on_login(pooled.port, query).await,
+                on_login(direct, query).await,
+                "{change}"
+            );
+        }
+    }
+    assert_ne!(answer(&established, "SELECT current_user").await, "app", "it is not the new role");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_is_told_the_parameters_of_its_own_login() {
+    let pooled = Pooled::start("", |_| {}).await;
+    let _established = enter(pooled.port).await;
+    for style in ["SQL, DMY", "SQL, MDY"] {
+        pooled.administer(&format!("ALTER ROLE app SET datestyle = '{style}'")).await;
+        let (_client, connection) =
+            config(pooled.port, USER).connect(NoTls).await.expect("a session");
+        assert_eq!(connection.parameter("DateStyle"), Some(style));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_password_does_not_end_established_sessions() {
+    let pooled = Pooled::start("", |settings| settings.pool_size = 3).await;
+    let (first, second) = (enter(pooled.port).await, enter(pooled.port).await);
+    pooled.administer("ALTER ROLE app PASSWORD 'another'").await;
+    for client in [&first, &second] {
+        assert_eq!(answer(client, "BEGIN; SELECT 1").await, "1");
+    }
+    assert_eq!(on_login(pooled.port, "SELECT 1").await, "28P01");
+    // With one connection left and no way to open another, they take turns.
+    let backend = answer(&second, "COMMIT; SELECT pg_backend_pid()").await;
+    pooled.until_backends(1, "query = 'COMMIT'").await;
+    pooled.administer(&format!("SELECT pg_terminate_backend({backend})")).await;
+    pooled.until_backends(1, "true").await;
+    let (waited, _) = tokio::join!(answer(&second, "SELECT 2"), answer(&first, "COMMIT"));
+    assert_eq!((waited, answer(&first, "SELECT 3").await), ("2".to_owned(), "3".to_owned()));
+}
