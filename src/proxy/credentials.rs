@@ -120,7 +120,6 @@ impl RoleCredentials {
     }
 }
 
-#[allow(dead_code)]
 impl Keys {
     /// The OID of the role that the keys were proved for, if it is known.
     pub(crate) fn role_oid(&self) -> Option<u32> {

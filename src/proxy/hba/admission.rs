@@ -87,7 +87,6 @@ impl Admission {
     }
 
     /// Whether a SCRAM exchange with the proxy satisfies the client's rule.
-    #[allow(dead_code)]
     pub(crate) fn accepts_scram(&self) -> bool {
         self.check_scram().is_ok()
     }

@@ -392,6 +392,7 @@ impl Pools {
 
     /// Closes free connections that have expired, for as long as the proxy runs.
     pub(crate) async fn keep(self: Arc<Self>) {
+        let _at_exit = DropFree(&self);
         loop {
             if lock(&self.registry).groups.is_empty() {
                 self.first_group.notified().await;
@@ -416,6 +417,19 @@ impl Pools {
         (is_idle && status.idle_since().elapsed() >= self.settings.server_idle_timeout
             || status.created.elapsed() >= self.settings.server_lifetime)
             && !server.keys.are_outdated()
+    }
+}
+
+/// Drops the free connections, whose slots would otherwise keep the pools alive.
+struct DropFree<'a>(&'a Pools);
+
+impl Drop for DropFree<'_> {
+    fn drop(&mut self) {
+        let mut registry = lock(&self.0.registry);
+        let free: Vec<_> =
+            registry.pools.values_mut().flat_map(|state| state.free.drain(..)).collect();
+        drop(registry);
+        drop(free);
     }
 }
 

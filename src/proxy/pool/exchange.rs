@@ -47,6 +47,8 @@ enum Request {
     Reject,
     /// The proxy's Close, with the name if it closes a statement of the client.
     Unload(Option<Name>),
+    /// The proxy's Parse, Bind and Execute of a query that belongs to a load.
+    InternalQuery,
     /// The proxy's Sync.
     InternalSync,
 }

@@ -162,7 +162,7 @@ impl Inspection<'_> {
         let is_sticky = !session.channels.is_empty()
             || session.needs_sequences
             || session.trace.is_seeded
-            || session.statements.depend_on_parse_time(&session.parameters);
+            || session.statements.depend_on_parse_time();
         session.mobility = match pin {
             Some(reason) => Mobility::Pinned(reason),
             None if is_sticky => Mobility::Sticky,

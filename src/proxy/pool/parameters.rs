@@ -62,8 +62,12 @@ impl Parameters {
         }
     }
 
-    /// Whether a constant in a statement means the same under both sets of values.
-    pub(super) fn read_constants_alike(&self, other: &Self) -> bool {
-        AFFECT_CONSTANTS.iter().all(|name| self.get(name) == other.get(name))
+    /// The parameters that make a constant mean something else under `other`, with their values here.
+    pub(super) fn affecting_constants<'a>(
+        &'a self,
+        other: &'a Self,
+    ) -> impl Iterator<Item = (&'static str, &'a [u8])> {
+        let own = AFFECT_CONSTANTS.into_iter().map(|name| (name, self.get(name)));
+        own.filter(|(name, value)| *value != other.get(name))
     }
 }

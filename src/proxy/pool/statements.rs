@@ -2,7 +2,7 @@
 //!
 //! Statements are never shared. Each Parse reaches a server under the client's own name, so it means what it would
 //! mean on a direct connection. After the client has moved, a statement is prepared again when it is first used, with
-//! its original parameter types and a check of its result columns. PostgreSQL does the same when it invalidates a plan.
+//! its original parameter types, under its original time zone and date style, and with a check of its result columns.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,6 +13,7 @@ use crate::frames::message;
 use crate::protocol::frontend;
 use crate::reads::{self, Reads};
 use crate::sql::{self, Lexer, NAME_MAX, Token, split_cstring};
+use crate::state::literal;
 use crate::touch::Effect;
 
 /// Constants that PostgreSQL replaces with the current time when it parses a statement.
@@ -178,6 +179,25 @@ impl Statement {
         message(frontend::PARSE, &[name, b"\0", text, b"\0", types].concat())
     }
 
+    /// Two queries that put the settings of its first Parse in force and take them back again, if that is necessary.
+    pub(super) fn settings_swap(&self, current: &Parameters) -> Option<[String; 2]> {
+        let (mut apply, mut revert) = (Vec::new(), Vec::new());
+        let has_strings = self.source.constants() != Constants::None;
+        for (name, value) in self.parsed_under.affecting_constants(current).filter(|_| has_strings)
+        {
+            // The server keeps the current value: it does not report a change before the end of the batch.
+            let (saved, value) =
+                (format!("quorate.saved_{name}"), literal(&String::from_utf8_lossy(value)));
+            let set =
+                |name: &str, value: &str| format!("pg_catalog.set_config('{name}', {value}, true)");
+            let get = |name: &str| format!("pg_catalog.current_setting('{name}')");
+            apply.extend([set(&saved, &get(name)), set(name, &value)]);
+            revert.push(set(name, &get(&saved)));
+        }
+        (!apply.is_empty())
+            .then(|| [apply, revert].map(|calls| format!("SELECT {}", calls.join(", "))))
+    }
+
     /// Whether the client would misread rows with these columns.
     pub(super) fn conflicts_with(&self, columns: &[u8]) -> bool {
         self.description.as_ref().is_some_and(|d| *d.columns != *columns)
@@ -235,22 +255,15 @@ impl Statements {
         }
     }
 
-    /// Whether a statement could mean something else if it were parsed again now.
-    pub(super) fn depend_on_parse_time(&self, current: &Arc<Parameters>) -> bool {
-        let differs = |(name, statement): (&Box<[u8]>, &Statement)| {
-            // An unnamed statement without a description was executed along with its Parse, and is used up.
-            let is_pending = !name.is_empty() || statement.description.is_some();
-            is_pending
-                && match statement.source.constants() {
-                    Constants::None => false,
-                    Constants::RelativeTime => true,
-                    Constants::Strings => {
-                        !Arc::ptr_eq(&statement.parsed_under, current)
-                            && !statement.parsed_under.read_constants_alike(current)
-                    }
-                }
-        };
-        self.by_name.iter().any(differs)
+    /// Whether a statement has a constant such as `'now'`, and so would mean something else if it were parsed again.
+    pub(super) fn depend_on_parse_time(&self) -> bool {
+        // An unnamed statement without a description was executed along with its Parse, and is used up.
+        let live = self
+            .by_name
+            .iter()
+            .filter(|(name, statement)| !name.is_empty() || statement.description.is_some());
+        live.into_iter()
+            .any(|(_, statement)| statement.source.constants() == Constants::RelativeTime)
     }
 }
 
@@ -283,15 +296,19 @@ mod tests {
     fn only_constants_tie_a_statement_to_its_settings() {
         let (before, mut after) = (Arc::new(Parameters::default()), Parameters::default());
         after.set("TimeZone", b"Asia/Tokyo");
-        let (after, mut statements) = (Arc::new(after), Statements::default());
-        statements.set(b"a", statement("SELECT $1::timestamptz", &before));
-        assert!(!statements.depend_on_parse_time(&after));
-        statements.set(b"a", statement("SELECT timestamptz '2026-01-01'", &before));
+        let swaps = |text, current| {
+            statement(text, &before).and_then(|s| s.settings_swap(current)).is_some()
+        };
         assert!(
-            statements.depend_on_parse_time(&after) && !statements.depend_on_parse_time(&before)
+            !swaps("SELECT $1::timestamptz", &after)
+                && !swaps("SELECT timestamptz '2026-01-01'", &before)
         );
+        assert!(swaps("SELECT timestamptz '2026-01-01'", &after));
+        let mut statements = Statements::default();
+        statements.set(b"a", statement("SELECT 'nowhere'", &before));
+        assert!(!statements.depend_on_parse_time());
         statements.set(b"a", statement("SELECT 'Now'::timestamp", &before));
-        assert!(statements.depend_on_parse_time(&before));
+        assert!(statements.depend_on_parse_time());
     }
 
     #[test]

@@ -83,7 +83,7 @@ impl Attachment<'_> {
             0 => {}
             orders => return Err(Event::Orders(orders)),
         }
-        let mut has_progressed = false;
+
         loop {
             let has_received = self.poll_replies(cx, buffer, out)?.is_ready();
             if self.phase == Phase::Busy && self.is_settled() {
@@ -96,16 +96,9 @@ impl Attachment<'_> {
             if !self.poll_requests(cx, buffer, out)?.is_ready() && !has_received {
                 break;
             }
-            has_progressed = true;
         }
         if self.leaves_at.is_some() && self.has_nothing_to_finish() {
             return Err(Event::End(Failure::Gone));
-        }
-        if let Some(limit) = self.client.connector.pools.settings.idle_in_transaction_timeout
-            && has_progressed
-        {
-            self.last_activity = Instant::now();
-            self.arm(self.last_activity + limit);
         }
         if self.timer_deadline.is_some() && self.timer.as_mut().poll(cx).is_ready() {
             self.timer_deadline = None;
@@ -118,6 +111,14 @@ impl Attachment<'_> {
     fn has_nothing_to_finish(&self) -> bool {
         let is_working = self.exchange.is_running() && !self.exchange.awaits_copy_data();
         !is_working || !(self.may_commit() || self.is_blocked)
+    }
+
+    /// Restarts `idle_in_transaction_timeout`.
+    fn note_activity(&mut self) {
+        if let Some(limit) = self.client.connector.pools.settings.idle_in_transaction_timeout {
+            self.last_activity = Instant::now();
+            self.arm(self.last_activity + limit);
+        }
     }
 
     fn note_disconnect(&mut self) {
@@ -203,6 +204,7 @@ impl Attachment<'_> {
             client.guard.settle();
         }
         self.has_input = true;
+        self.note_activity();
         if !out.is_empty() {
             self.deliver(cx, out);
         }
@@ -248,8 +250,9 @@ impl Attachment<'_> {
             {
                 return Poll::Pending;
             }
-            if ready!(self.client.poll_read(cx, buffer)).is_err() {
-                self.note_disconnect();
+            match ready!(self.client.poll_read(cx, buffer)) {
+                Ok(()) => self.note_activity(),
+                Err(_) => self.note_disconnect(),
             }
         }
         if matches!(self.phase, Phase::Idle | Phase::InTransaction) && !self.begin_batch()? {

@@ -61,7 +61,7 @@ impl Exchange {
                 observe(tag, body);
             }
             let is_forwarded = match tag {
-                reply::DATA_ROW | frontend::COPY_DATA => self.resetting == 0,
+                reply::DATA_ROW | frontend::COPY_DATA => self.resetting == 0 && !self.is_loading,
                 reply::PARAMETER_STATUS => {
                     backend.parameters.update(body);
                     backend.parameters_changed = true;
@@ -98,6 +98,12 @@ impl Exchange {
         backend: &mut BackendState,
         out: &mut Vec<u8>,
     ) -> Option<bool> {
+        if matches!(self.pending.front()?, Request::InternalQuery) {
+            if tag == reply::COMMAND_COMPLETE {
+                self.pending.pop_front();
+            }
+            return Some(false);
+        }
         let in_query = matches!(self.pending.front()?, Request::Query | Request::FunctionCall);
         match tag {
             reply::COMMAND_COMPLETE => {
@@ -256,6 +262,12 @@ impl Exchange {
         let mut current = backend.parameters.clone();
         if let Some(name) = self.application_to_restore(session, backend) {
             current.set(APPLICATION_NAME, name);
+        }
+        // Drivers would take the connection for one to a standby.
+        if current.get("in_hot_standby") == b"on" {
+            for name in ["in_hot_standby", "default_transaction_read_only"] {
+                current.set(name, session.parameters.get(name));
+            }
         }
         current.encode_changes(&session.parameters, out);
         session.parameters = Arc::new(current);

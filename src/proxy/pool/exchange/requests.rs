@@ -110,6 +110,26 @@ impl Exchange {
         self.pending.push_back(request);
     }
 
+    /// Runs a query of the proxy within the client's transaction, beside its statements and portals.
+    fn push_query(&mut self, sql: &str, out: &mut Vec<u8>) {
+        const NAME: &str = "quorate_proxy_load";
+        let close = |kind| message(frontend::CLOSE, format!("{kind}{NAME}\0").as_bytes());
+        // An error may have left the statement behind.
+        out.extend(close('S'));
+        out.extend(message(frontend::PARSE, format!("{NAME}\0{sql}\0\0\0").as_bytes()));
+        out.extend(message(frontend::BIND, format!("{NAME}\0{NAME}\0\0\0\0\0\0\0").as_bytes()));
+        out.extend(message(frontend::EXECUTE, format!("{NAME}\0\0\0\0\0").as_bytes()));
+        out.extend([close('P'), close('S')].concat());
+        for request in [
+            Request::Unload(None),
+            Request::InternalQuery,
+            Request::Unload(None),
+            Request::Unload(None),
+        ] {
+            self.push(request);
+        }
+    }
+
     /// Decides what becomes of a message, and queues its request.
     fn admit(
         &mut self,
@@ -313,10 +333,13 @@ impl Exchange {
                 self.push(Request::Exists);
                 self.push(Request::Unload(Some(name.clone())));
             }
+            let swap = statement.settings_swap(&backend.parameters);
+            swap.iter().for_each(|[apply, _]| self.push_query(apply, out));
             out.extend(statement.encode_parse(&name));
             out.extend(statement_message(frontend::DESCRIBE, &name));
             self.push(Request::Load(name.clone(), Loaded::Statement(statement.id)));
             self.push(Request::Verify(name));
+            swap.iter().for_each(|[_, revert]| self.push_query(revert, out));
         }
         self.is_loading
     }
