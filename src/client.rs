@@ -159,6 +159,11 @@ impl Client {
         Self { patience, ..self }
     }
 
+    /// The same client, with its connections and its leader, whose calls end within `limit`.
+    pub fn with_limit(self, limit: Duration) -> Self {
+        Self { limit, ..self }
+    }
+
     /// The same with a key, if one.
     pub fn holding(self, holder: Option<Holder>) -> Self {
         Self { holder, ..self }

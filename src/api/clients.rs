@@ -1,11 +1,13 @@
 //! The clients of PostgreSQL: what proxies tell the leader of theirs, and what the primary has under way.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use super::error::Error;
 use super::operate::{Operations, led_here};
+use super::pool_metrics::{self, Sample};
+use super::proxy_broker::CommandBroker;
 use super::request;
 use super::status::find;
 use crate::domain::ClusterState;
@@ -18,28 +20,67 @@ use quorate_host::watch;
 const SILENCE: Duration = Duration::from_secs(10);
 /// So many proxies are remembered, with so many sessions in each cluster, and texts of so many characters:
 /// whoever may look may also tell something.
-const PROXIES_MAX: usize = 500;
+pub(super) const PROXIES_MAX: usize = 500;
 const SESSIONS_MAX: usize = 50;
 const TEXT_MAX: usize = 200;
+/// Maximum number of clusters in one subscription to commands.
+pub(super) const CLUSTERS_MAX: usize = 1000;
+/// Maximum number of entries per user and database that are kept of one proxy process.
+const USAGE_MAX: usize = 1000;
+/// Maximum number of such entries of all proxies that become metrics.
+const METRIC_ENTRIES_MAX: usize = 5000;
 /// A proxy may hear of a switchover so much later than the primary.
 const LATER: Duration = Duration::from_millis(200);
 
 /// What proxies have told this node while it led.
 #[derive(Debug, Default)]
 pub struct Proxies {
-    told: Mutex<BTreeMap<(String, u32), (BootTime, v1::Proxy)>>,
+    told: Mutex<BTreeMap<(String, u32), Report>>,
     news: watch::Sender<()>,
+    pub(super) broker: Arc<CommandBroker>,
+}
+
+/// The latest report of one proxy process.
+#[derive(Debug)]
+struct Report {
+    at: BootTime,
+    proxy: v1::Proxy,
+    accepts_commands: bool,
+    usage: Vec<v1::PoolUsage>,
+}
+
+impl Report {
+    fn is_recent(&self, now: BootTime) -> bool {
+        now.since(self.at) < SILENCE
+    }
+}
+
+/// A proxy process that has reported recently.
+pub(super) struct ProxyProcess {
+    pub(super) name: String,
+    pub(super) pid: u32,
+    /// False for a version without commands.
+    pub(super) accepts_commands: bool,
 }
 
 impl Proxies {
     /// Takes what a proxy tells.
-    fn hear(&self, now: BootTime, mut proxy: v1::Proxy) {
-        cut(&mut proxy);
+    fn hear(&self, now: BootTime, report: v1::ReportClientsRequest) {
+        let v1::ReportClientsRequest { proxy, accepts_commands, mut usage } = report;
+        let mut proxy = proxy.unwrap_or_default();
+        sanitize(&mut proxy.name);
+        proxy.clusters.truncate(SESSIONS_MAX);
+        proxy.clusters.iter_mut().for_each(sanitize_cluster);
+        usage.truncate(USAGE_MAX);
+        usage.shrink_to_fit();
+        for v1::PoolUsage { cluster, user, database, .. } in &mut usage {
+            [cluster, user, database].into_iter().for_each(sanitize);
+        }
         let mut all = self.told.lock().unwrap_or_else(PoisonError::into_inner);
-        all.retain(|_, (at, _)| now.since(*at) < SILENCE);
+        all.retain(|_, report| report.is_recent(now));
         let key = (proxy.name.clone(), proxy.process);
         if all.len() < PROXIES_MAX || all.contains_key(&key) {
-            all.insert(key, (now, proxy));
+            all.insert(key, Report { at: now, proxy, accepts_commands, usage });
         }
         drop(all);
         self.news.send_replace(());
@@ -64,40 +105,62 @@ impl Proxies {
                 && waited.saturating_sub(LATER) < Duration::from_millis(cluster.drain_ms)
         };
         let all = self.told.lock().unwrap_or_else(PoisonError::into_inner);
-        let lately = all.values().filter(|(at, _)| now.since(*at) < SILENCE);
-        let draining = lately.filter(|(_, proxy)| proxy.clusters.iter().any(drains));
-        draining.map(|(_, proxy)| proxy.name.clone()).collect()
+        let lately = all.values().filter(|report| report.is_recent(now));
+        let draining = lately.filter(|report| report.proxy.clusters.iter().any(drains));
+        draining.map(|report| report.proxy.name.clone()).collect()
     }
 
     /// What those have told that were heard lately, by name.
     pub fn heard(&self, now: BootTime) -> Vec<v1::Proxy> {
         let all = self.told.lock().unwrap_or_else(PoisonError::into_inner);
-        let lately = all.values().filter(|(at, _)| now.since(*at) < SILENCE);
-        lately.map(|(_, proxy)| proxy.clone()).collect()
+        let lately = all.values().filter(|report| report.is_recent(now));
+        lately.map(|report| report.proxy.clone()).collect()
+    }
+
+    /// The metrics per user and database.
+    pub fn pool_metrics(&self, now: BootTime) -> Vec<Sample> {
+        let all = self.told.lock().unwrap_or_else(PoisonError::into_inner);
+        let lately = all.values().filter(|report| report.is_recent(now));
+        let usage = lately.flat_map(|r| r.usage.iter().map(|usage| (&*r.proxy.name, usage)));
+        // Copied, so that a switchover does not wait for the lock while samples are built.
+        let usage = usage.take(METRIC_ENTRIES_MAX).map(|(name, u)| (name.to_owned(), u.clone()));
+        let usage: Vec<_> = usage.collect();
+        drop(all);
+        pool_metrics::samples(usage.iter().map(|(name, usage)| (name.as_str(), usage)))
+    }
+
+    /// The processes that have recently reported on a cluster.
+    pub(super) fn serving(&self, now: BootTime, cluster: &ClusterName) -> Vec<ProxyProcess> {
+        let all = self.told.lock().unwrap_or_else(PoisonError::into_inner);
+        let serves =
+            |proxy: &v1::Proxy| proxy.clusters.iter().any(|c| c.cluster == cluster.as_str());
+        let process = |report: &Report| ProxyProcess {
+            name: report.proxy.name.clone(),
+            pid: report.proxy.process,
+            accepts_commands: report.accepts_commands,
+        };
+        all.values().filter(|r| r.is_recent(now) && serves(&r.proxy)).map(process).collect()
     }
 }
 
-/// Keeps of what a stranger may have written what a person can use.
-fn cut(proxy: &mut v1::Proxy) {
-    let short = |text: &mut String| {
-        if let Some((end, _)) = text.char_indices().nth(TEXT_MAX) {
-            text.truncate(end);
-        }
-        if text.contains(char::is_control) {
-            *text = text.replace(char::is_control, " ");
-        }
-    };
-    short(&mut proxy.name);
-    proxy.clusters.truncate(SESSIONS_MAX);
-    for cluster in &mut proxy.clusters {
-        short(&mut cluster.cluster);
-        cluster.ports.truncate(4);
-        cluster.ports.iter_mut().for_each(|port| short(&mut port.port));
-        cluster.sessions.truncate(SESSIONS_MAX);
-        for session in &mut cluster.sessions {
-            let v1::ProxySession { port, user, application, address, bound, .. } = session;
-            [port, user, application, address, bound].into_iter().for_each(short);
-        }
+/// Truncates a text from a proxy, and replaces its control characters.
+pub(super) fn sanitize(text: &mut String) {
+    if let Some((end, _)) = text.char_indices().nth(TEXT_MAX) {
+        text.truncate(end);
+    }
+    if text.contains(char::is_control) {
+        *text = text.replace(char::is_control, " ");
+    }
+}
+
+pub(super) fn sanitize_cluster(cluster: &mut v1::ProxyCluster) {
+    sanitize(&mut cluster.cluster);
+    cluster.ports.truncate(4);
+    cluster.ports.iter_mut().for_each(|port| sanitize(&mut port.port));
+    cluster.sessions.truncate(SESSIONS_MAX);
+    for session in &mut cluster.sessions {
+        let v1::ProxySession { port, user, application, address, bound, .. } = session;
+        [port, user, application, address, bound].into_iter().for_each(sanitize);
     }
 }
 
@@ -106,12 +169,11 @@ impl Operations {
     pub(super) fn hear(&self, request: v1::ReportClientsRequest) -> Result<(), Error> {
         let view = self.source.view();
         led_here(&view)?;
-        let proxy = request.proxy.unwrap_or_default();
-        if proxy.name.is_empty() {
+        if request.proxy.as_ref().is_none_or(|proxy| proxy.name.is_empty()) {
             let problem = "the name of the proxy is wanted".to_owned();
             return Err(Error::Field { field: "proxy.name", value: String::new(), problem });
         }
-        self.source.proxies().hear(view.now, proxy);
+        self.source.proxies().hear(view.now, request);
         Ok(())
     }
 
@@ -121,18 +183,25 @@ impl Operations {
     ) -> Result<v1::ListClientsResponse, Error> {
         let cluster = request::cluster(&request.cluster)?;
         let state = self.confirmed().await?;
-        let clients = Some(self.clients_of(&cluster, find(&state, &cluster)?));
+        let clients = Some(self.clients_of(&cluster, find(&state, &cluster)?).await);
         Ok(v1::ListClientsResponse { clients })
     }
 
-    /// The clients of a cluster.
-    pub(super) fn clients_of(&self, name: &ClusterName, state: &ClusterState) -> v1::Clients {
+    /// The clients of a cluster: as of now for proxies that answer, and as last reported for the others.
+    pub(super) async fn clients_of(&self, name: &ClusterName, state: &ClusterState) -> v1::Clients {
+        let summaries = self.proxy_summaries(name).await;
         let view = self.source.view();
         let mut proxies = self.source.proxies().heard(view.now);
         for proxy in &mut proxies {
             proxy.clusters.retain(|cluster| cluster.cluster == name.as_str());
         }
         proxies.retain(|proxy| !proxy.clusters.is_empty());
+        for v1::ProxyResult { proxy: name, process, summary, .. } in summaries {
+            let reported = proxies.iter_mut().find(|p| p.name == name && p.process == process);
+            if let Some((proxy, summary)) = reported.zip(summary) {
+                proxy.clusters = vec![summary];
+            }
+        }
         v1::Clients { proxies, oldest: oldest(&view, name, state) }
     }
 }
@@ -160,13 +229,37 @@ mod tests {
         v1::Proxy { name: name.to_owned(), process, ..Default::default() }
     }
 
+    fn report(proxy: v1::Proxy) -> v1::ReportClientsRequest {
+        v1::ReportClientsRequest { proxy: Some(proxy), ..Default::default() }
+    }
+
+    #[test]
+    fn metrics_are_bounded_and_expire_with_their_proxy() {
+        let (proxies, now) = (Proxies::default(), BootTime::from_nanos(1));
+        let entry = |n: usize| v1::PoolUsage { user: n.to_string(), ..Default::default() };
+        let usage: Vec<_> = (0..2 * USAGE_MAX).map(entry).collect();
+        let entries = |now| {
+            let samples = proxies.pool_metrics(now);
+            samples.iter().filter(|(name, ..)| *name == "quorate_proxy_pool_clients").count()
+        };
+        let hear = |name: &str| {
+            let usage = usage.clone();
+            proxies.hear(now, v1::ReportClientsRequest { usage, ..report(proxy(name, 1)) });
+        };
+        hear("a");
+        assert_eq!(entries(now), USAGE_MAX);
+        ["b", "c", "d", "e", "f"].into_iter().for_each(hear);
+        assert_eq!(entries(now), METRIC_ENTRIES_MAX);
+        assert_eq!(entries(BootTime::from_nanos(11_000_000_000)), 0);
+    }
+
     #[test]
     fn a_proxy_that_is_silent_is_forgotten() {
         let proxies = Proxies::default();
         let at = |s: u64| BootTime::from_nanos(s * 1_000_000_000);
-        proxies.hear(at(100), proxy("n1", 1));
-        proxies.hear(at(105), proxy("n1", 2));
-        proxies.hear(at(106), proxy("n1", 2));
+        proxies.hear(at(100), report(proxy("n1", 1)));
+        proxies.hear(at(105), report(proxy("n1", 2)));
+        proxies.hear(at(106), report(proxy("n1", 2)));
         assert_eq!(proxies.heard(at(106)).len(), 2);
         assert_eq!(proxies.heard(at(111)), [proxy("n1", 2)]);
         assert!(proxies.heard(at(117)).is_empty());
@@ -189,7 +282,7 @@ mod tests {
             let cluster = cluster.to_owned();
             let cluster =
                 v1::ProxyCluster { cluster, drain_ms, drained_epoch, ..Default::default() };
-            proxies.hear(at(100), v1::Proxy { clusters: vec![cluster], ..proxy(name, 1) });
+            proxies.hear(at(100), report(v1::Proxy { clusters: vec![cluster], ..proxy(name, 1) }));
         }
         assert_eq!(awaited(100, 0), ["drained before", "open"]);
         assert_eq!(awaited(106, 6), ["drained before"]);
@@ -204,7 +297,7 @@ mod tests {
         let cluster = v1::ProxyCluster { sessions, ..Default::default() };
         let large = v1::Proxy { clusters: vec![cluster], ..proxy("n1", 0) };
         (0..2 * PROXIES_MAX as u32).for_each(|process| {
-            proxies.hear(now, v1::Proxy { process, ..large.clone() });
+            proxies.hear(now, report(v1::Proxy { process, ..large.clone() }));
         });
         let heard = proxies.heard(now);
         assert_eq!(heard.len(), PROXIES_MAX);

@@ -130,6 +130,9 @@ fn needed(method: &str) -> Option<(Role, &'static str)> {
         // Of clients it says only how many there are.
         "ReportClients" => (Viewer, "to tell of clients"),
         "ListClients" => (Operator, "to see who is connected"),
+        // A proxy on an application host has a viewer's token. It can answer only the commands that it was sent.
+        "WatchProxyCommands" | "ReportProxyResult" => (Viewer, "to run a proxy"),
+        "RunProxyCommand" => (Operator, "to administer proxies"),
         // Parameters may hold passwords.
         "DescribeNode" => (Operator, "to read the configuration of a node"),
         "GetSpec" | "SpecHistory" => (Operator, "to read the specification"),

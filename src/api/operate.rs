@@ -142,12 +142,16 @@ impl Operations {
             }
             Err(problems) => return Err(Error::Checks(problems)),
         };
+        let clients = match request.dry_run {
+            true => Some(self.clients_of(&cluster, agreed).await),
+            false => None,
+        };
         let mut answer = v1::SwitchoverResponse {
             operation: None,
             target: target.to_string(),
             problems: Vec::new(),
             lacked_slots: lacked(&target),
-            clients: request.dry_run.then(|| self.clients_of(&cluster, agreed)),
+            clients,
         };
         if !request.dry_run {
             let change =

@@ -117,7 +117,7 @@ fn printable(field: &'static str, text: &str) -> Result<String, Error> {
     Ok(text.to_owned())
 }
 
-fn bounded(
+pub(super) fn bounded(
     field: &'static str,
     value: u32,
     default: u32,

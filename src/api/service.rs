@@ -373,7 +373,31 @@ impl ControlPlane for Api {
         request: Request<v1::ReportClientsRequest>,
     ) -> Result<Response<v1::ReportClientsResponse>, Status> {
         self.operations.hear(request.into_inner())?;
-        Ok(Response::new(v1::ReportClientsResponse {}))
+        Ok(Response::new(v1::ReportClientsResponse { sends_commands: true }))
+    }
+
+    async fn run_proxy_command(
+        &self,
+        request: Request<v1::RunProxyCommandRequest>,
+    ) -> Result<Response<v1::RunProxyCommandResponse>, Status> {
+        Ok(Response::new(self.operations.run_proxy_command(request.into_inner()).await?))
+    }
+
+    type WatchProxyCommandsStream = Boxed<v1::WatchProxyCommandsResponse>;
+
+    async fn watch_proxy_commands(
+        &self,
+        request: Request<v1::WatchProxyCommandsRequest>,
+    ) -> Result<Response<Self::WatchProxyCommandsStream>, Status> {
+        Ok(Response::new(self.operations.proxy_commands(request.into_inner())?))
+    }
+
+    async fn report_proxy_result(
+        &self,
+        request: Request<v1::ReportProxyResultRequest>,
+    ) -> Result<Response<v1::ReportProxyResultResponse>, Status> {
+        self.source.proxies().broker.receive(request.into_inner());
+        Ok(Response::new(v1::ReportProxyResultResponse {}))
     }
 
     async fn get_connection(

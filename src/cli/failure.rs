@@ -53,7 +53,7 @@ pub(super) const PROBLEMS: u8 = 2;
 /// Nobody answered, or there is no leader.
 pub(super) const UNREACHABLE: u8 = 3;
 /// The outcome is unknown.
-const UNKNOWN: u8 = 4;
+pub(super) const UNKNOWN: u8 = 4;
 
 /// What scripts can rely on: every exit code, and what it says.
 pub(super) const EXIT_CODES: [(u8, &str); 5] = [

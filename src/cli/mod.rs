@@ -36,6 +36,8 @@ mod operate;
 mod operation;
 mod output;
 mod progress;
+mod proxy;
+mod proxy_tables;
 mod ps;
 mod report;
 mod rescue;
@@ -179,6 +181,8 @@ enum Command {
     Aside,
     /// Show clients that come by proxies, who waits, and whose sessions would end with a switchover
     Clients,
+    /// List the pools, clients and servers of proxies; reconnect, kill a client, pause a database
+    Proxy(proxy::ProxyArgs),
     /// Print a connection string for libpq that finds the primary
     Dsn(connect::DsnArgs),
     /// Run psql against the primary
@@ -333,6 +337,8 @@ async fn run(cli: Cli) -> Result<(), Failure> {
         }
         Command::Aside => aside::run(reading()?).await,
         Command::Clients => clients::run(reading()?).await,
+        Command::Proxy(args) if args.is_operation() => proxy::run(operating()?, &args).await,
+        Command::Proxy(args) => proxy::run(reading()?, &args).await,
         Command::Dsn(args) => connect::dsn(reading()?, &args).await,
         Command::Psql(args) => connect::psql(reading()?, &args).await,
         Command::Ps(args) => ps::run(&args, common.output),

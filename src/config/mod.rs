@@ -20,6 +20,7 @@ mod join;
 mod learned;
 mod machine;
 pub mod place;
+mod pool;
 mod proxy;
 mod read;
 mod reader;

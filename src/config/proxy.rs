@@ -5,7 +5,9 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-use quorate_proxy::{Consistency, Encryption, Network, PrimaryReads, ServerEncryption};
+use quorate_proxy::{
+    Consistency, Encryption, Network, PoolSettings, PrimaryReads, ServerEncryption,
+};
 use toml::{Table, Value};
 
 use super::reader::{Section, kind};
@@ -25,6 +27,8 @@ pub struct Proxy {
     pub address_clients_max: Option<u64>,
     /// Most shared servers of one user and database at each member.
     pub pool_size: u64,
+    /// Further limits and timeouts of transaction pooling.
+    pub pool: PoolSettings,
     /// Longest wait of a client for a server, in milliseconds.
     pub wait_ms: u64,
     /// Longest time for a client's first packet, and for its login, in milliseconds.
@@ -63,6 +67,8 @@ pub struct ProxyCluster {
     pub consistency: Consistency,
     /// With whom clients encrypt.
     pub encryption: Encryption,
+    /// Whether the proxy checks the cluster's `hba` rules against each client's own address and encryption.
+    pub enforce_hba: bool,
     /// Most bytes of the log that a standby may lack for reads.
     pub lag_bytes_max: Option<u64>,
     /// How old what a standby shows may be, in milliseconds.
@@ -226,7 +232,8 @@ pub(super) fn read(
     let clients_max = s.number_or("clients_max", 1..=1_000_000, 5000);
     let user_clients_max = s.number("user_clients_max", 1..=1_000_000);
     let address_clients_max = s.number("address_clients_max", 1..=1_000_000);
-    let pool_size = s.number_or("pool_size", 1..=10_000, 20);
+    let pool_size = s.number_or("pool_size", super::pool::POOL_SIZE, 20);
+    let pool = super::pool::read(&mut s, problems);
     let wait_ms = s.number_or("wait_ms", 0..=600_000, 10_000);
     let login_ms = s.number_or("login_ms", 100..=600_000, 30_000);
     let drain_ms = s.number_or("drain_ms", 0..=60_000, 1000);
@@ -256,6 +263,7 @@ pub(super) fn read(
         user_clients_max,
         address_clients_max,
         pool_size,
+        pool,
         wait_ms,
         login_ms,
         drain_ms,
@@ -347,6 +355,7 @@ fn read_cluster(mut s: Section, problems: &mut Vec<Problem>) -> Option<ProxyClus
             );
         }
     }
+    let enforce_hba = s.flag("enforce_hba", true);
     let clean = s.is_clean();
     s.finish(problems);
     let name = name.filter(|_| clean)?;
@@ -358,6 +367,7 @@ fn read_cluster(mut s: Section, problems: &mut Vec<Problem>) -> Option<ProxyClus
         auto_port,
         consistency,
         encryption,
+        enforce_hba,
         lag_bytes_max,
         lag_ms_max,
         primary_reads,

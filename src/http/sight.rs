@@ -45,6 +45,7 @@ pub struct Sight {
     /// What it sees of each cluster, where it leads.
     pub led: BTreeMap<ClusterName, Led>,
     /// What proxies tell of their clients, where the node leads: the metric, its labels, and the value.
+    /// Durations are in microseconds.
     pub told: Vec<(&'static str, Vec<String>, u64)>,
     /// Whether the control API is closed to callers without a key.
     pub closed: bool,

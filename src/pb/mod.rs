@@ -78,6 +78,10 @@ pub mod text {
         operation_kind: OperationKind, "OPERATION_KIND_";
         /// Writes a [`v1::OperationState`].
         operation_state: OperationState, "OPERATION_STATE_";
+        /// Writes a [`v1::ProxyAction`].
+        proxy_action: ProxyAction, "PROXY_ACTION_";
+        /// Writes a [`v1::ProxyOutcome`].
+        proxy_outcome: ProxyOutcome, "PROXY_OUTCOME_";
     }
 
     /// The text of an enum's number.

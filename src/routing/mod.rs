@@ -9,6 +9,9 @@
 //!   isolation   whether a primary on this node is cut off
 //!   learn       follows the status of the leader
 //!   tell        tells the leader what clients there are
+//!   commands    executes the leader's administrative commands
+//!   listing     converts pools, clients and servers to messages of the API
+//!   open_files  raises the limit on open files
 //!   certificate what clients are shown who encrypt, and who vouches for servers
 //!   translate   from a status to routes
 //!   turn        one process after the other on the same ports
@@ -18,8 +21,11 @@
 #![allow(clippy::disallowed_methods)]
 
 mod certificate;
+mod commands;
 pub mod isolation;
 mod learn;
+mod listing;
+mod open_files;
 mod reload;
 mod tell;
 mod translate;
@@ -29,7 +35,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use quorate_proxy::{ClusterSettings, Proxy, Settings, Source, StartError, Trust};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
@@ -159,7 +164,7 @@ fn settings(
         auto: cluster.auto_port.map(|port| proxy.address(port)),
         consistency: cluster.consistency,
         encryption: cluster.encryption,
-        enforce_hba: true,
+        enforce_hba: cluster.enforce_hba,
         lag_bytes_max: cluster.lag_bytes_max,
         lag_ms_max: cluster.lag_ms_max,
         primary_reads: cluster.primary_reads,
@@ -172,7 +177,7 @@ fn settings(
         user_clients_max: proxy.user_clients_max.map(number),
         address_clients_max: proxy.address_clients_max.map(number),
         pool_size: number(proxy.pool_size),
-        pool: quorate_proxy::PoolSettings::default(),
+        pool: proxy.pool.clone(),
         wait: Duration::from_millis(proxy.wait_ms),
         login: Duration::from_millis(proxy.login_ms),
         drain: Duration::from_millis(proxy.drain_ms),
@@ -195,7 +200,8 @@ pub async fn run(task: Task) -> Result<(), Error> {
     let mut hangup = signal(SignalKind::hangup()).map_err(Error::Signals)?;
     // On a node it is the daemon that starts the next one.
     let program = std::env::current_exe().ok().filter(|_| turn.is_none());
-    prepare(settings.clients_max);
+    raise_oom_score();
+    open_files::raise_limit(&settings);
     let (routes, mut told) = watch::channel(Arc::default());
     let (found, leaders) = watch::channel(());
     tokio::spawn(learn::follow(client.clone(), routes, found));
@@ -256,19 +262,9 @@ pub async fn run(task: Task) -> Result<(), Error> {
     Ok(())
 }
 
-/// As many files as there may be sockets, and first in line where memory runs out.
-fn prepare(clients_max: usize) {
+/// Makes the proxy the first process that the kernel kills when memory runs out.
+fn raise_oom_score() {
     if let Err(error) = std::fs::write("/proc/self/oom_score_adj", OOM_SCORE) {
         warn!(%error, "where memory runs out, the proxy is not the first to end");
-    }
-    // One socket to the client and one to the server, and some more.
-    let wanted = clients_max as u64 * 2 + 200;
-    let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else { return };
-    if soft < wanted {
-        let raised = wanted.min(hard);
-        let _ = setrlimit(Resource::RLIMIT_NOFILE, raised, hard);
-        if raised < wanted {
-            warn!(clients_max, files = hard, "there may be fewer clients, for want of open files");
-        }
     }
 }

@@ -3,11 +3,14 @@
 
 use std::time::Duration;
 
-use quorate_proxy::{Account, Ledger, Told};
+use quorate_proxy::{Account, Filter, Ledger, Told, UsageTracker};
 use tokio::sync::watch;
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tracing::debug;
 
+use super::commands;
+use super::listing::{self, count};
 use crate::client::{Client, Connection, Error};
 use crate::pb::v1;
 
@@ -21,17 +24,42 @@ const AGAIN: Duration = Duration::from_millis(250);
 /// How long a proxy that ends tries to say so.
 const LEAVE: Duration = Duration::from_millis(300);
 
+/// Maximum number of users and databases that are reported by name, per cluster.
+const USAGE_PER_CLUSTER: usize = 100;
+/// The same for all clusters together, with their entries for the rest. The leader keeps no more.
+const USAGE_MAX: usize = 1000;
+
 /// Tells it for as long as the proxy runs, and at once to each of the `leaders` that is found: a new one knows nothing.
+/// Keeps a subscription to that leader's commands on the same connection.
 pub(super) async fn tell(
     mut client: Client,
     name: String,
     mut ledger: Ledger,
     mut leaders: watch::Receiver<()>,
 ) {
+    let clusters = ledger.clusters();
+    let share = (USAGE_MAX / clusters.len().max(1)).saturating_sub(1).min(USAGE_PER_CLUSTER);
+    let mut trackers: Vec<_> =
+        clusters.into_iter().map(|name| (name, UsageTracker::new(share))).collect();
+    // Holds at most one task, and aborts it when this one is aborted.
+    let mut subscription = JoinSet::new();
     loop {
         let clusters = ledger.accounts().into_iter().map(cluster).collect();
-        let pause = match report(&mut client, &name, clusters).await {
-            Ok(()) => EVERY,
+        let usage = sample_usage(&ledger, &mut trackers);
+        let pause = match report(&mut client, &name, clusters, usage).await {
+            Ok(response) => {
+                if response.sends_commands && subscription.is_empty() {
+                    let serve = commands::serve(client.clone(), name.clone(), ledger.clone());
+                    subscription.spawn(async move {
+                        // A subscription that is refused is not retried more often than reports are sent.
+                        if let Err(error) = serve.await {
+                            debug!(%error, "could not subscribe to commands");
+                            sleep(EVERY).await;
+                        }
+                    });
+                }
+                EVERY
+            }
             Err(error) => {
                 debug!(%error, "nobody hears what clients there are");
                 if matches!(error, Error::Refused(_)) { OLDER } else { AGAIN }
@@ -41,42 +69,50 @@ pub(super) async fn tell(
             () = sleep(pause) => {}
             () = ledger.news() => {}
             Ok(()) = leaders.changed() => {}
+            Some(_) = subscription.join_next() => sleep(AGAIN).await,
         }
     }
 }
 
 /// Says that the proxy serves nobody any more, so that no switchover waits for it.
 pub(super) async fn leave(mut client: Client, name: &str) {
-    let _ = timeout(LEAVE, report(&mut client, name, Vec::new())).await;
+    let _ = timeout(LEAVE, report(&mut client, name, Vec::new(), Vec::new())).await;
 }
 
 async fn report(
     client: &mut Client,
     name: &str,
     clusters: Vec<v1::ProxyCluster>,
-) -> Result<(), Error> {
+    usage: Vec<v1::PoolUsage>,
+) -> Result<v1::ReportClientsResponse, Error> {
     let call = |mut c: Connection, request| async move { c.report_clients(request).await };
     let proxy = v1::Proxy { name: name.to_owned(), process: std::process::id(), clusters };
-    let request = v1::ReportClientsRequest { proxy: Some(proxy) };
-    client.ask(true, &request, call).await.map(|v1::ReportClientsResponse {}| ())
+    let request = v1::ReportClientsRequest { proxy: Some(proxy), accepts_commands: true, usage };
+    client.ask(true, &request, call).await
 }
 
-fn number(n: usize) -> u32 {
-    u32::try_from(n).unwrap_or(u32::MAX)
+fn sample_usage(ledger: &Ledger, trackers: &mut [(String, UsageTracker)]) -> Vec<v1::PoolUsage> {
+    let (all, mut entries) = (Filter::default(), Vec::new());
+    for (cluster, tracker) in trackers {
+        tracker.sample(&ledger.clients(cluster, &all), &ledger.pools(cluster, &all));
+        let entry = |(user, database, usage)| listing::usage(cluster, user, database, usage);
+        entries.extend(tracker.entries().map(entry));
+    }
+    entries
 }
 
-fn cluster(account: Account) -> v1::ProxyCluster {
+pub(super) fn cluster(account: Account) -> v1::ProxyCluster {
     let port = |(port, clients): (&str, usize)| v1::ProxyPort {
         port: port.to_owned(),
-        clients: number(clients),
+        clients: count(clients),
     };
     v1::ProxyCluster {
         cluster: account.cluster,
         ports: account.clients.into_iter().map(port).collect(),
-        waiting: number(account.waiting),
-        servers_busy: number(account.shared.0),
-        servers_free: number(account.shared.1),
-        bound: number(account.bound),
+        waiting: count(account.waiting),
+        servers_busy: count(account.shared.0),
+        servers_free: count(account.shared.1),
+        bound: count(account.bound),
         sessions: account.sessions.into_iter().map(session).collect(),
         moved_total: account.tally.moved,
         lost_total: account.tally.lost,

@@ -67,7 +67,7 @@ impl Translator {
             cut_off: false,
             standbys: cluster.members.iter().filter(reads).map(standby).collect(),
             summary: cluster.summary.clone(),
-            hba: None,
+            hba: cluster.host_rules.as_ref().map(|rules| rules.lines.clone()),
         }
     }
 
@@ -156,6 +156,15 @@ mod tests {
         let promoted = status(TenureStage::Promoted);
         let routes = Translator::default().routes(&promoted, 0);
         assert_eq!(routes.clusters["main"].primary, None);
+    }
+
+    #[test]
+    fn hba_is_unknown_from_an_older_leader_and_empty_without_host_rules() {
+        assert_eq!(translated(|c| c.host_rules = None).hba, None);
+        for lines in [Vec::new(), vec!["hostssl all all all md5".to_owned()]] {
+            let rules = v1::HostRules { lines: lines.clone() };
+            assert_eq!(translated(|c| c.host_rules = Some(rules)).hba, Some(lines));
+        }
     }
 
     #[test]

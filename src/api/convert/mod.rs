@@ -6,6 +6,7 @@
 mod access;
 mod connection;
 mod glance;
+mod hba;
 mod history;
 mod membership;
 mod operation;

@@ -80,6 +80,7 @@ pub fn cluster(name: &ClusterName, state: &ClusterState, seen: Option<Seen<'_>>)
         spec_revision: state.spec_revision,
         glance: None,
         backups: seen.and_then(backups),
+        host_rules: super::hba::host_rules(&state.spec.hba),
     }
 }
 

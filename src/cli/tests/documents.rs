@@ -160,7 +160,7 @@ fn every_check_of_the_doctor_has_its_place_in_the_manual() {
 }
 
 /// Sections of a node's configuration.
-const SECTIONS: [&str; 15] = [
+const SECTIONS: [&str; 16] = [
     "",
     "[tls]",
     "[node]",
@@ -176,6 +176,7 @@ const SECTIONS: [&str; 15] = [
     "[http]",
     "[proxy]",
     "[[proxy.cluster]]",
+    "[[proxy.pool]]",
 ];
 
 #[test]
@@ -189,7 +190,7 @@ fn every_key_of_the_configuration_is_in_the_reference() {
         lists.map(|(_, keys)| keys.trim_end_matches('.').split(", ").collect()).collect();
     assert_eq!(known.len(), SECTIONS.len(), "{refused}");
     // The keys of the proxy and of backups have tables of their own.
-    let reference = page("reference.md") + &page("routing.md") + &page("backup.md");
+    let reference = ["reference.md", "routing.md", "pooling.md", "backup.md"].map(page).concat();
     let sections = [
         "tls",
         "cluster",
@@ -200,6 +201,7 @@ fn every_key_of_the_configuration_is_in_the_reference() {
         "hooks",
         "member",
         "proxy",
+        "pool",
         "http",
         "backup",
     ];

@@ -69,7 +69,10 @@ pub(crate) fn text(port: &Port, sight: &Sight, tally: &Tally) -> String {
         clusters(&mut samples, sight, tally);
         for (name, labels, value) in &sight.told {
             let labels: Vec<&str> = labels.iter().map(String::as_str).collect();
-            samples.put(name, &labels, value);
+            match name.contains("_seconds") {
+                true => samples.put(name, &labels, Duration::from_micros(*value).as_secs_f64()),
+                false => samples.put(name, &labels, value),
+            }
         }
     }
     let mut out = String::new();
@@ -356,6 +359,7 @@ mod tests {
             "quorate_raft_failure_tolerance 1",
             "quorate_standbys_streaming{cluster=\"main\"} 2",
             "quorate_takeovers_total{cluster=\"main\",reason=\"crashed\"} 0",
+            "quorate_proxy_pool_wait_seconds_total{cluster=\"cluster\",proxy=\"proxy\",user=\"user\",database=\"database\"} 0.000001",
             "quorate_backup_behind_seconds{cluster=\"main\"} 2",
             "quorate_backup_base_age_seconds{cluster=\"main\"} 3600",
         ] {

@@ -49,6 +49,7 @@ const P: &str = "scope name";
 const M: &str = "cluster member";
 const C: &str = "cluster";
 const X: &str = "cluster proxy";
+const U: &str = "cluster proxy user database";
 
 /// All metrics, in the order in which they are told.
 pub const TABLE: &[Metric] = &[
@@ -237,6 +238,39 @@ pub const TABLE: &[Metric] = &[
     ),
     counter("quorate_proxy_sessions_ended_total", X, "Sessions that ended with their server."),
     counter("quorate_proxy_clients_refused_total", X, "Clients that were not let in."),
+    gauge("quorate_proxy_pool_clients", U, "Clients of a user and database, on all ports."),
+    gauge("quorate_proxy_pool_clients_waiting", U, "Clients that wait for a pooled connection."),
+    gauge(
+        "quorate_proxy_pool_longest_wait_seconds",
+        U,
+        "Longest current wait for a pooled connection.",
+    ),
+    gauge(
+        "quorate_proxy_pool_servers",
+        "cluster proxy user database state",
+        "Pooled connections: state is active, idle, pinned or free.",
+    ),
+    counter(
+        "quorate_proxy_pool_transactions_total",
+        U,
+        "Transactions completed on pooled connections.",
+    ),
+    counter(
+        "quorate_proxy_pool_handoffs_total",
+        U,
+        "Resets of a pooled connection for another client.",
+    ),
+    counter("quorate_proxy_pool_connects_total", U, "Pooled connections opened."),
+    counter(
+        "quorate_proxy_pool_wait_seconds_total",
+        U,
+        "Time that clients have waited for a pooled connection.",
+    ),
+    counter(
+        "quorate_proxy_pool_wait_timeouts_total",
+        U,
+        "Waits for a pooled connection that timed out.",
+    ),
 ];
 
 /// The metric of that name.

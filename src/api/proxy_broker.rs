@@ -1,0 +1,278 @@
+//! Delivers commands from the leader to subscribed proxies, and collects their results.
+//!
+//! A proxy needs only the viewer role, so the broker trusts none: subscriptions with the same name do not replace
+//! each other, a result counts only with the ticket that was sent on that subscription, and its size is bounded.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use prost::Message as _;
+use tokio::sync::{mpsc, oneshot};
+
+use super::clients::{PROXIES_MAX, sanitize, sanitize_cluster};
+use super::error::Error;
+use crate::pb::v1;
+
+/// Maximum number of commands that wait for one proxy to read them.
+const QUEUE_MAX: usize = 32;
+/// Maximum size of all results of one command. Clients read responses of up to twice that.
+const RESULTS_BYTES_MAX: usize = 32 * 1024 * 1024;
+
+type Ticket = [u8; 16];
+
+/// The subscriptions of proxies, and the commands that await a result.
+#[derive(Debug, Default)]
+pub(super) struct CommandBroker {
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    next_id: u64,
+    subscribers: BTreeMap<u64, Subscriber>,
+    pending: BTreeMap<Ticket, PendingResult>,
+}
+
+#[derive(Debug)]
+struct Subscriber {
+    proxy: v1::WatchProxyCommandsRequest,
+    commands: mpsc::Sender<v1::WatchProxyCommandsResponse>,
+}
+
+#[derive(Debug)]
+struct PendingResult {
+    subscriber: u64,
+    result: v1::ProxyResult,
+    next_part: u32,
+    bytes_left: usize,
+    done: oneshot::Sender<v1::ProxyResult>,
+}
+
+/// The commands for one proxy. Dropping it unsubscribes.
+pub(super) struct Subscription {
+    broker: Arc<CommandBroker>,
+    id: u64,
+    pub(super) commands: mpsc::Receiver<v1::WatchProxyCommandsResponse>,
+}
+
+/// A command that was sent to one proxy. Dropping it discards the result.
+pub(super) struct Delivery {
+    broker: Arc<CommandBroker>,
+    ticket: Ticket,
+    pub(super) proxy: String,
+    pub(super) process: u32,
+    /// Fails if the proxy disconnects first.
+    pub(super) result: oneshot::Receiver<v1::ProxyResult>,
+}
+
+impl CommandBroker {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn subscribe(
+        self: &Arc<Self>,
+        proxy: v1::WatchProxyCommandsRequest,
+    ) -> Result<Subscription, Error> {
+        let mut state = self.lock();
+        if state.subscribers.len() >= PROXIES_MAX {
+            return Err(Error::TooManyWatches { max: PROXIES_MAX });
+        }
+        let (sender, commands) = mpsc::channel(QUEUE_MAX);
+        let id = state.next_id;
+        state.next_id += 1;
+        state.subscribers.insert(id, Subscriber { proxy, commands: sender });
+        Ok(Subscription { broker: self.clone(), id, commands })
+    }
+
+    pub(super) fn is_subscribed(&self, name: &str, process: u32) -> bool {
+        self.lock().subscribers.values().any(|s| s.proxy.name == name && s.proxy.process == process)
+    }
+
+    /// Sends a command to the proxies of its cluster, or to those with the name `only`.
+    pub(super) fn send(
+        self: &Arc<Self>,
+        command: &v1::ProxyCommand,
+        only: Option<&str>,
+        requested_by: &str,
+    ) -> Result<Vec<Delivery>, Error> {
+        let mut tickets = vec![Ticket::default(); PROXIES_MAX];
+        getrandom::fill(tickets.as_flattened_mut()).map_err(|error| Error::Unavailable {
+            why: format!("the system gives no random numbers: {error}"),
+        })?;
+        let mut state = self.lock();
+        let State { subscribers, pending, .. } = &mut *state;
+        let targets = subscribers.iter().filter(|(_, Subscriber { proxy, .. })| {
+            proxy.clusters.contains(&command.cluster) && only.is_none_or(|name| proxy.name == name)
+        });
+        let bytes_left = RESULTS_BYTES_MAX / targets.clone().count().max(1);
+        let deliver = |((id, subscriber), ticket): ((&u64, &Subscriber), Ticket)| {
+            let (done, receiver) = oneshot::channel();
+            let message = v1::WatchProxyCommandsResponse {
+                ticket: ticket.to_vec(),
+                command: Some(command.clone()),
+                requested_by: requested_by.to_owned(),
+            };
+            if subscriber.commands.try_send(message).is_ok() {
+                let (subscriber, result) = (*id, v1::ProxyResult::default());
+                let entry = PendingResult { subscriber, result, next_part: 0, bytes_left, done };
+                pending.insert(ticket, entry);
+            }
+            let (proxy, process) = (subscriber.proxy.name.clone(), subscriber.proxy.process);
+            Delivery { broker: self.clone(), ticket, proxy, process, result: receiver }
+        };
+        Ok(targets.zip(tickets).map(deliver).collect())
+    }
+
+    /// Accepts one part of a result. A part that is repeated, or that nobody waits for any more, is ignored.
+    pub(super) fn receive(&self, report: v1::ReportProxyResultRequest) {
+        let Ok(ticket) = Ticket::try_from(report.ticket) else { return };
+        let mut part = report.result.unwrap_or_default();
+        sanitize_result(&mut part);
+        let mut state = self.lock();
+        let pending = state.pending.get_mut(&ticket);
+        let Some(pending) = pending.filter(|pending| pending.next_part == report.part) else {
+            return;
+        };
+        pending.append(part);
+        if !report.more
+            && let Some(pending) = state.pending.remove(&ticket)
+        {
+            // The caller may have timed out a moment ago.
+            let _ = pending.done.send(pending.result);
+        }
+    }
+}
+
+impl PendingResult {
+    /// Adds the rows that fit. `matched` and `remaining` still count the others.
+    fn append(&mut self, mut part: v1::ProxyResult) {
+        let bytes_left = &mut self.bytes_left;
+        let mut fits = |bytes: usize| {
+            // An empty row is small on the wire, but not in memory.
+            *bytes_left = bytes_left.saturating_sub(bytes.max(64));
+            *bytes_left > 0
+        };
+        part.paused_databases.retain(|name| fits(name.len()));
+        part.pools.retain(|row| fits(row.encoded_len()));
+        part.clients.retain(|row| fits(row.encoded_len()));
+        part.servers.retain(|row| fits(row.encoded_len()));
+        if self.next_part == 0 {
+            self.result = part;
+        } else {
+            self.result.pools.append(&mut part.pools);
+            self.result.clients.append(&mut part.clients);
+            self.result.servers.append(&mut part.servers);
+        }
+        self.next_part = self.next_part.saturating_add(1);
+    }
+}
+
+impl Drop for Subscription {
+    fn drop(&mut self) {
+        let mut state = self.broker.lock();
+        state.subscribers.remove(&self.id);
+        state.pending.retain(|_, pending| pending.subscriber != self.id);
+    }
+}
+
+impl Drop for Delivery {
+    fn drop(&mut self) {
+        self.broker.lock().pending.remove(&self.ticket);
+    }
+}
+
+/// Makes the names that clients have chosen safe for a terminal.
+fn sanitize_result(result: &mut v1::ProxyResult) {
+    result.paused_databases.iter_mut().for_each(sanitize);
+    result.summary.iter_mut().for_each(sanitize_cluster);
+    for pool in &mut result.pools {
+        sanitize(&mut pool.member);
+        let usage = pool.usage.get_or_insert_default();
+        [&mut usage.cluster, &mut usage.user, &mut usage.database].into_iter().for_each(sanitize);
+    }
+    for v1::ProxyServer { member, user, database, state, .. } in &mut result.servers {
+        [member, user, database, state].into_iter().for_each(sanitize);
+    }
+    let attached = result.servers.iter_mut().filter_map(|server| server.client.as_mut());
+    for client in result.clients.iter_mut().chain(attached) {
+        let v1::ProxyClient { id, address, user, database, application, .. } = client;
+        [id, address, user, database, application].into_iter().for_each(sanitize);
+        let v1::ProxyClient { port, state, reason, member, .. } = client;
+        [port, state, reason, member].into_iter().for_each(sanitize);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::oneshot::error::TryRecvError;
+
+    use super::*;
+
+    fn subscribe(broker: &Arc<CommandBroker>, name: &str, cluster: &str) -> Subscription {
+        let (name, clusters) = (name.to_owned(), vec![cluster.to_owned()]);
+        broker.subscribe(v1::WatchProxyCommandsRequest { name, process: 1, clusters }).unwrap()
+    }
+
+    fn send(broker: &Arc<CommandBroker>, only: Option<&str>) -> Vec<Delivery> {
+        let command = v1::ProxyCommand { cluster: "main".to_owned(), ..Default::default() };
+        broker.send(&command, only, "ann").unwrap()
+    }
+
+    fn part(ticket: &[u8], part: u32, more: bool, users: &[&str]) -> v1::ReportProxyResultRequest {
+        let client = |user: &&str| v1::ProxyClient { user: (*user).into(), ..Default::default() };
+        let clients = users.iter().map(client).collect();
+        let result = Some(v1::ProxyResult { clients, ..Default::default() });
+        v1::ReportProxyResultRequest { ticket: ticket.to_vec(), result, part, more }
+    }
+
+    #[test]
+    fn a_result_is_assembled_from_its_parts_and_only_by_its_ticket() {
+        let broker = &Arc::default();
+        let (mut real, mut twin) =
+            (subscribe(broker, "n1", "main"), subscribe(broker, "n1", "main"));
+        let mut bystanders = [subscribe(broker, "n1", "other"), subscribe(broker, "n2", "main")];
+        let mut sent = send(broker, Some("n1"));
+        assert_eq!(sent.len(), 2);
+        assert!(bystanders.iter_mut().all(|s| s.commands.try_recv().is_err()));
+
+        broker.receive(part(&twin.commands.try_recv().unwrap().ticket, 0, false, &[]));
+        broker.receive(part(&[0; 16], 0, false, &[]));
+        let ticket = real.commands.try_recv().unwrap().ticket;
+        broker.receive(part(&ticket, 0, true, &["a"]));
+        broker.receive(part(&ticket, 0, true, &["a"]));
+        assert_eq!(sent[0].result.try_recv(), Err(TryRecvError::Empty));
+        broker.receive(part(&ticket, 1, false, &["b\x1b[2J"]));
+        let clients = sent[0].result.try_recv().unwrap().clients;
+        assert!(clients.iter().map(|client| &client.user).eq(["a", "b [2J"]));
+    }
+
+    #[test]
+    fn nothing_is_kept_for_a_proxy_or_a_caller_that_is_gone() {
+        let broker = &Arc::default();
+        let subscription = subscribe(broker, "n1", "main");
+        drop(send(broker, None));
+        assert!(broker.lock().pending.is_empty());
+        let mut sent = send(broker, None);
+        drop(subscription);
+        assert_eq!(sent[0].result.try_recv(), Err(TryRecvError::Closed));
+        assert!(!broker.is_subscribed("n1", 1));
+    }
+
+    #[test]
+    fn subscriptions_queues_and_results_are_bounded() {
+        let broker = &Arc::default();
+        let mut all: Vec<_> = (0..PROXIES_MAX).map(|_| subscribe(broker, "n1", "main")).collect();
+        assert!(broker.subscribe(Default::default()).is_err());
+        let mut sent = send(broker, None);
+        let ticket = all[0].commands.try_recv().unwrap().ticket;
+        broker.receive(part(&ticket, 0, false, &[&*"x".repeat(1000); 1000]));
+        let result = sent[0].result.try_recv().unwrap();
+        assert!(result.clients.len() > 100);
+        assert!(result.encoded_len() < RESULTS_BYTES_MAX / PROXIES_MAX * 11 / 10);
+
+        all.truncate(1);
+        (0..QUEUE_MAX).for_each(|_| drop(send(broker, None)));
+        assert_eq!(send(broker, None)[0].result.try_recv(), Err(TryRecvError::Closed));
+    }
+}

@@ -1,0 +1,314 @@
+//! `hactl proxy`: lists the pools, clients and server connections of proxies, and administers them.
+
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+
+use super::confirm::Consent;
+use super::failure::{Failure, REFUSED, UNKNOWN};
+use super::table::Screen;
+use super::{Context, output, proxy_tables};
+use crate::client::Connection;
+use crate::pb::v1::{self, ProxyAction, ProxyOutcome};
+
+/// Time that the leader may need in addition to the command's own wait.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(15);
+/// The API's limit on the wait of a command.
+const WAIT_MS_MAX: u32 = 600_000;
+
+/// Arguments of `hactl proxy`.
+#[derive(Debug, Args)]
+pub(super) struct ProxyArgs {
+    /// Only the proxy on this node or host. Default: all proxies of the cluster
+    #[arg(long, global = true, value_name = "NAME", value_parser = non_empty)]
+    proxy: Option<String>,
+    #[command(subcommand)]
+    command: ProxyCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum ProxyCommand {
+    /// List connection pools and paused databases
+    Pools(Listing),
+    /// List the clients on all ports
+    Clients(BackendListing),
+    /// List pooled server connections
+    Servers(BackendListing),
+    /// Close pooled server connections, each once it is outside a transaction and not pinned
+    Reconnect(Login),
+    /// Terminate one client, or all clients of a user or database
+    Kill {
+        /// The client, from `hactl proxy clients`
+        #[arg(value_parser = non_empty, required_unless_present_any = ["user", "database"])]
+        id: Option<String>,
+        #[command(flatten)]
+        login: Login,
+        #[command(flatten)]
+        consent: Consent,
+    },
+    /// Hold new transactions of a database's pooled clients, and wait until its pooled connections are closed
+    Pause {
+        /// The database
+        #[arg(value_parser = non_empty)]
+        database: String,
+        #[command(flatten)]
+        consent: Consent,
+    },
+    /// Resume a paused database
+    Resume {
+        /// The database
+        #[arg(value_parser = non_empty)]
+        database: String,
+    },
+}
+
+#[derive(Debug, Args)]
+struct Login {
+    /// Only this user
+    #[arg(short = 'U', long, value_name = "NAME", value_parser = non_empty)]
+    user: Option<String>,
+    /// Only this database
+    #[arg(short, long, value_name = "NAME", value_parser = non_empty)]
+    database: Option<String>,
+}
+
+#[derive(Debug, Args)]
+struct Listing {
+    #[command(flatten)]
+    login: Login,
+    /// Maximum number of rows per proxy
+    #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=100_000))]
+    limit: u32,
+}
+
+#[derive(Debug, Args)]
+struct BackendListing {
+    #[command(flatten)]
+    listing: Listing,
+    /// Only the backend with this process ID, as in pg_stat_activity
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
+    pid: Option<u32>,
+}
+
+/// The API reads an empty filter as "all", which an unset shell variable must not select.
+fn non_empty(text: &str) -> Result<String, &'static str> {
+    if text.is_empty() { Err("it must not be empty") } else { Ok(text.to_owned()) }
+}
+
+impl ProxyArgs {
+    /// Whether the command waits for transactions, and so gets the timeout of an operation.
+    pub(super) fn is_operation(&self) -> bool {
+        matches!(self.command, ProxyCommand::Pause { .. })
+    }
+}
+
+impl Login {
+    fn command(&self, action: ProxyAction) -> v1::ProxyCommand {
+        v1::ProxyCommand {
+            action: action.into(),
+            user: self.user.clone().unwrap_or_default(),
+            database: self.database.clone().unwrap_or_default(),
+            ..Default::default()
+        }
+    }
+}
+
+impl Listing {
+    fn command(&self, action: ProxyAction, pid: Option<u32>) -> v1::ProxyCommand {
+        let backend_pid = pid.unwrap_or_default();
+        v1::ProxyCommand { limit: self.limit, backend_pid, ..self.login.command(action) }
+    }
+}
+
+impl ProxyCommand {
+    fn message(&self, timeout: Duration) -> v1::ProxyCommand {
+        let wait_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).min(WAIT_MS_MAX);
+        let of = |database: &String, action| {
+            Login { user: None, database: Some(database.clone()) }.command(action)
+        };
+        match self {
+            Self::Pools(listing) => listing.command(ProxyAction::ListPools, None),
+            Self::Clients(args) => args.listing.command(ProxyAction::ListClients, args.pid),
+            Self::Servers(args) => args.listing.command(ProxyAction::ListServers, args.pid),
+            Self::Reconnect(login) => login.command(ProxyAction::Reconnect),
+            Self::Kill { id, login, .. } => {
+                let client_id = id.clone().unwrap_or_default();
+                v1::ProxyCommand { client_id, wait_ms, ..login.command(ProxyAction::Kill) }
+            }
+            Self::Pause { database, .. } => {
+                v1::ProxyCommand { wait_ms, ..of(database, ProxyAction::Pause) }
+            }
+            Self::Resume { database } => of(database, ProxyAction::Resume),
+        }
+    }
+
+    /// The question to ask before a command that interrupts clients.
+    fn confirmation(&self) -> Option<(Consent, String)> {
+        match self {
+            Self::Kill { id, login, consent } => {
+                let who = id.as_ref().map_or("all clients".to_owned(), |id| format!("client {id}"));
+                let user = login.user.iter().map(|user| format!(" of user {user:?}"));
+                let database = login.database.iter().map(|name| format!(" in database {name:?}"));
+                let which: String = user.chain(database).collect();
+                Some((
+                    *consent,
+                    format!("Terminate {who}{which}? Open transactions are rolled back."),
+                ))
+            }
+            Self::Pause { database, consent } => Some((
+                *consent,
+                format!(
+                    "Pause database {database:?}? Its pooled clients wait until it is resumed."
+                ),
+            )),
+            _ => None,
+        }
+    }
+}
+
+pub(super) async fn run(mut context: Context, args: &ProxyArgs) -> Result<(), Failure> {
+    let confirmation = args.command.confirmation();
+    if let Some((consent, _)) = &confirmation {
+        consent.possible()?;
+    }
+    let cluster = context.cluster().await?;
+    if let Some((consent, question)) = &confirmation {
+        consent.ask(question)?;
+    }
+    // Finds the leader with the usual timeout, so that an unresponsive node cannot use up the long one.
+    context.client.status(&cluster).await?;
+    let command = v1::ProxyCommand { cluster, ..args.command.message(context.limit) };
+    let limit = LEADER_TIMEOUT + Duration::from_millis(command.wait_ms.into());
+    let proxy = args.proxy.clone().unwrap_or_default();
+    let request = v1::RunProxyCommandRequest { command: Some(command.clone()), proxy };
+    let call = |mut c: Connection, request| async move { c.run_proxy_command(request).await };
+    let response = context.client.with_limit(limit).ask(false, &request, call).await?;
+
+    let results = &response.results;
+    if results.is_empty() {
+        let name = args.proxy.as_ref().map(|name| format!(" named {name:?}")).unwrap_or_default();
+        let message = format!("no proxy{name} of cluster {} is connected", command.cluster);
+        return Err(Failure::refused(message, "`hactl clients` lists the proxies"));
+    }
+    let table = || proxy_tables::render_results(&command, results, Screen::stdout());
+    output::value(context.format, &response, table)?;
+    let problems = problems(&command, results);
+    problems.iter().try_for_each(|(_, message)| output::note(message))?;
+    match problems.iter().map(|(code, _)| *code).max() {
+        None | Some(0) => Ok(()),
+        Some(code) => Err(Failure::Said(code)),
+    }
+}
+
+/// What is incomplete about the results, each with its exit code.
+fn problems(command: &v1::ProxyCommand, results: &[v1::ProxyResult]) -> Vec<(u8, String)> {
+    let (action, database) = (command.action(), &command.database);
+    let mut problems = Vec::new();
+    for result in results {
+        let mut add = |code: u8, what: &str, hint: &str| {
+            let level = if code == 0 { "warning" } else { "error" };
+            let (name, pid) = (&result.proxy, result.process);
+            problems.push((
+                code,
+                format!("{level}: proxy {name} (process {pid}) {what}\n  hint: {hint}"),
+            ));
+        };
+        let rows = result.pools.len() + result.clients.len() + result.servers.len();
+        match (result.outcome(), action) {
+            (ProxyOutcome::Unsupported, _) => add(
+                REFUSED,
+                "runs an older version and did not execute the command",
+                "upgrade it; a process from before an upgrade exits with its last client",
+            ),
+            (ProxyOutcome::NoAnswer | ProxyOutcome::Unspecified, _) => add(
+                UNKNOWN,
+                "did not answer, and may still execute the command",
+                "check that it runs and can reach the controllers, then repeat the command",
+            ),
+            (_, ProxyAction::Pause) if !result.paused_databases.contains(database) => {
+                add(REFUSED, "was resumed during the wait", "its log says by whom");
+            }
+            (_, ProxyAction::Pause) if result.remaining > 0 => add(
+                UNKNOWN,
+                &format!("is paused, but {} connections are still open", result.remaining),
+                "repeat the command to wait longer, or use `hactl proxy kill` or `hactl proxy resume`",
+            ),
+            (_, ProxyAction::Kill) if result.remaining > 0 => add(
+                UNKNOWN,
+                &format!("has {} terminated clients that are still connected", result.remaining),
+                "check `hactl proxy clients`",
+            ),
+            (_, ProxyAction::ListPools | ProxyAction::ListClients | ProxyAction::ListServers)
+                if rows < result.matched as usize =>
+            {
+                let what = format!("has {} rows, of which {rows} are shown", result.matched);
+                add(0, &what, "raise --limit, or filter with --proxy, --user or --database");
+            }
+            _ => {}
+        }
+        if result.unpooled_clients > 0 {
+            let what =
+                format!("cannot pause {} clients that are not pooled", result.unpooled_clients);
+            add(
+                0,
+                &what,
+                "`hactl proxy clients` lists them, and `hactl proxy kill` terminates them",
+            );
+        }
+    }
+    let id = &command.client_id;
+    if !id.is_empty() && problems.is_empty() && results.iter().all(|result| result.matched == 0) {
+        let message = format!("error: there is no client {id}\n  hint: see `hactl proxy clients`");
+        problems.push((REFUSED, message));
+    }
+    problems
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+
+    use super::*;
+    use crate::cli::{Cli, Command};
+
+    fn parse(arguments: &[&str]) -> Option<v1::ProxyCommand> {
+        let cli = Cli::try_parse_from([&["hactl", "proxy"], arguments].concat()).ok()?;
+        let Command::Proxy(args) = cli.command else { panic!("{arguments:?}") };
+        Some(args.command.message(Duration::from_secs(1)))
+    }
+
+    #[test]
+    fn a_missing_or_empty_filter_never_selects_everything() {
+        assert_eq!(parse(&["kill", "--user", "app"]).unwrap().user, "app");
+        for arguments in [
+            &["kill"][..],
+            &["kill", "", "--user", "app"],
+            &["kill", "--user", "", "--database", "shop"],
+            &["reconnect", "--proxy", ""],
+            &["clients", "--pid", "0"],
+        ] {
+            assert_eq!(parse(arguments), None, "{arguments:?}");
+        }
+    }
+
+    #[test]
+    fn an_incomplete_result_has_an_exit_code() {
+        let codes = |arguments: &[&str], change: fn(&mut v1::ProxyResult)| {
+            let (outcome, paused_databases) = (ProxyOutcome::Done.into(), vec!["shop".to_owned()]);
+            let mut result = v1::ProxyResult { outcome, paused_databases, ..Default::default() };
+            change(&mut result);
+            let problems = problems(&parse(arguments).unwrap(), &[result]);
+            problems.into_iter().map(|(code, _)| code).collect::<Vec<_>>()
+        };
+        let (pause, kill) = (["pause", "shop"], ["kill", "0123456789ab"]);
+        assert_eq!(codes(&pause, |_| {}), [0; 0]);
+        assert_eq!(codes(&pause, |r| r.remaining = 1), [UNKNOWN]);
+        assert_eq!(codes(&pause, |r| r.unpooled_clients = 1), [0]);
+        assert_eq!(codes(&pause, |r| r.paused_databases.clear()), [REFUSED]);
+        assert_eq!(codes(&pause, |r| r.set_outcome(ProxyOutcome::Unsupported)), [REFUSED]);
+        assert_eq!(codes(&kill, |r| r.matched = 1), [0; 0]);
+        assert_eq!(codes(&kill, |_| {}), [REFUSED]);
+        assert_eq!(codes(&kill, |r| r.set_outcome(ProxyOutcome::NoAnswer)), [UNKNOWN]);
+        assert_eq!(codes(&["clients"], |r| r.matched = 5), [0]);
+    }
+}

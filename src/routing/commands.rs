@@ -1,0 +1,207 @@
+//! Receives administrative commands from the leader, executes them, and returns the results.
+
+use std::time::Duration;
+
+use quorate_proxy::{ClientId, Filter, Ledger};
+use tokio::time::{Instant, sleep};
+use tracing::{debug, info};
+
+use super::listing::{self, count};
+use super::tell;
+use crate::client::{Client, Connection, Error};
+use crate::pb::v1::{self, ProxyAction, ProxyOutcome};
+
+/// Rows per part of a result. Even the longest rows then stay below the API's 1 MiB limit on requests.
+const PART_ROWS: usize = 500;
+/// How often a pause or a kill checks whether it has completed.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Executes the leader's commands until the stream ends, which it does when the leader changes.
+pub(super) async fn serve(mut client: Client, name: String, ledger: Ledger) -> Result<(), Error> {
+    let (process, clusters) = (std::process::id(), ledger.clusters());
+    let request = v1::WatchProxyCommandsRequest { name, process, clusters };
+    let call = |mut c: Connection, request| async move { c.watch_proxy_commands(request).await };
+    let mut stream = client.ask(true, &request, call).await?;
+    // The stream is idle between commands. HTTP/2 keepalive detects a dead leader.
+    while let Ok(Some(message)) = stream.message().await {
+        let command = message.command.unwrap_or_default();
+        // Commands take effect here, in order. Only the wait for their completion is concurrent.
+        let execution = Execution::start(ledger.clone(), command, &message.requested_by);
+        let mut client = client.clone();
+        tokio::spawn(async move {
+            let result = match execution {
+                Some(execution) => execution.finish().await,
+                None => {
+                    let outcome = ProxyOutcome::Unsupported.into();
+                    v1::ProxyResult { outcome, ..Default::default() }
+                }
+            };
+            let call = |mut c: Connection, part| async move { c.report_proxy_result(part).await };
+            for part in split(&message.ticket, result) {
+                if let Err(error) = client.ask(true, &part, call).await {
+                    return debug!(%error, "could not return the result of a command");
+                }
+            }
+        });
+    }
+    Ok(())
+}
+
+/// A command that has taken effect.
+struct Execution {
+    ledger: Ledger,
+    command: v1::ProxyCommand,
+    filter: Filter,
+    /// Number of connections, clients or databases that it has affected.
+    affected: usize,
+    /// The terminated clients, in order.
+    killed: Vec<ClientId>,
+}
+
+impl Execution {
+    /// Applies the command; `None` if this version does not understand it.
+    fn start(ledger: Ledger, command: v1::ProxyCommand, requested_by: &str) -> Option<Self> {
+        let given = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
+        let filter = Filter {
+            user: given(&command.user),
+            database: given(&command.database),
+            client: given(&command.client_id).map(|id| id.parse()).transpose().ok()?,
+            backend_pid: Some(command.backend_pid).filter(|pid| *pid != 0),
+        };
+        let v1::ProxyCommand { cluster, user, database, client_id, .. } = &command;
+        let log = |what: &str, affected: usize| {
+            info!(cluster, user, database, client_id, affected, requested_by, "{what}");
+            affected
+        };
+        let mut killed = Vec::new();
+        let affected = match command.action() {
+            ProxyAction::Unspecified => return None,
+            ProxyAction::ListPools
+            | ProxyAction::ListClients
+            | ProxyAction::ListServers
+            | ProxyAction::Summarize => 0,
+            ProxyAction::Reconnect => {
+                log("closing pooled connections", ledger.reconnect(cluster, &filter))
+            }
+            ProxyAction::Kill => {
+                killed.extend(ledger.kill(cluster, &filter));
+                log("terminating clients", killed.len())
+            }
+            ProxyAction::Pause => {
+                let open = open_servers(&ledger, cluster, &filter);
+                ledger.pause(cluster, database);
+                log("database paused", open)
+            }
+            ProxyAction::Resume => {
+                let was_paused = ledger.paused(cluster).contains(database);
+                ledger.resume(cluster, database);
+                log("database resumed", was_paused.into())
+            }
+        };
+        Some(Self { ledger, command, filter, affected, killed })
+    }
+
+    /// Waits for a pause or a kill to complete, and builds the result.
+    async fn finish(self) -> v1::ProxyResult {
+        let Self { ledger, command, filter, affected, killed } = &self;
+        let cluster = &command.cluster;
+        let mut result =
+            v1::ProxyResult { outcome: ProxyOutcome::Done.into(), ..Default::default() };
+        match command.action() {
+            ProxyAction::ListPools => result.pools = listing::pools(ledger, cluster, filter),
+            ProxyAction::ListClients => {
+                result.clients =
+                    listing::clients(ledger, cluster, &ledger.clients(cluster, filter));
+            }
+            ProxyAction::ListServers => result.servers = listing::servers(ledger, cluster, filter),
+            ProxyAction::Kill => {
+                let connected = || {
+                    let mut clients = ledger.clients(cluster, filter);
+                    clients.retain(|client| killed.binary_search(&client.id).is_ok());
+                    clients
+                };
+                self.wait_until(|| connected().is_empty()).await;
+                result.clients = listing::clients(ledger, cluster, &connected());
+            }
+            ProxyAction::Pause => {
+                let resumed = || !ledger.paused(cluster).contains(&command.database);
+                self.wait_until(|| open_servers(ledger, cluster, filter) == 0 || resumed()).await;
+                result.servers = listing::servers(ledger, cluster, filter);
+                let clients = ledger.clients(cluster, filter);
+                result.unpooled_clients = count(clients.iter().filter(|c| !c.pooled).count());
+            }
+            ProxyAction::Summarize => {
+                let account = ledger.accounts().into_iter().find(|a| a.cluster == *cluster);
+                result.summary = account.map(tell::cluster);
+            }
+            ProxyAction::Reconnect | ProxyAction::Resume | ProxyAction::Unspecified => {}
+        }
+        let rows = count(result.pools.len() + result.clients.len() + result.servers.len());
+        (result.matched, result.remaining) = match command.action() {
+            ProxyAction::ListPools | ProxyAction::ListClients | ProxyAction::ListServers => {
+                (rows, 0)
+            }
+            _ => (count(*affected), rows),
+        };
+        let limit = command.limit as usize;
+        result.pools.truncate(limit);
+        result.clients.truncate(limit);
+        result.servers.truncate(limit);
+        result.paused_databases = ledger.paused(cluster);
+        result
+    }
+
+    async fn wait_until(&self, is_complete: impl Fn() -> bool) {
+        let deadline = Instant::now() + Duration::from_millis(self.command.wait_ms.into());
+        while !is_complete() && Instant::now() < deadline {
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+fn open_servers(ledger: &Ledger, cluster: &str, filter: &Filter) -> usize {
+    ledger.pools(cluster, filter).iter().map(|pool| pool.servers.len()).sum()
+}
+
+/// Splits a result into parts of at most [`PART_ROWS`] rows of each kind.
+fn split(ticket: &[u8], mut result: v1::ProxyResult) -> Vec<v1::ReportProxyResultRequest> {
+    fn excess<T>(rows: &mut Vec<T>) -> Vec<T> {
+        rows.split_off(rows.len().min(PART_ROWS))
+    }
+    let mut parts = Vec::new();
+    loop {
+        let rest = v1::ProxyResult {
+            pools: excess(&mut result.pools),
+            clients: excess(&mut result.clients),
+            servers: excess(&mut result.servers),
+            ..Default::default()
+        };
+        let (part, more) = (count(parts.len()), rest != v1::ProxyResult::default());
+        let (ticket, this) = (ticket.to_vec(), Some(std::mem::replace(&mut result, rest)));
+        parts.push(v1::ReportProxyResultRequest { ticket, result: this, part, more });
+        if !more {
+            return parts;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_listing_is_split_without_losing_rows() {
+        for (rows, expected) in [
+            (0, vec![(0, 0, false)]),
+            (PART_ROWS, vec![(0, PART_ROWS, false)]),
+            (2 * PART_ROWS + 1, vec![(0, PART_ROWS, true), (1, PART_ROWS, true), (2, 1, false)]),
+        ] {
+            let clients = vec![v1::ProxyClient::default(); rows];
+            let parts = split(b"t", v1::ProxyResult { clients, matched: 7, ..Default::default() });
+            assert_eq!(parts[0].result.as_ref().unwrap().matched, 7);
+            let shape =
+                parts.into_iter().map(|p| (p.part, p.result.unwrap().clients.len(), p.more));
+            assert_eq!(shape.collect::<Vec<_>>(), expected);
+        }
+    }
+}
