@@ -120,6 +120,9 @@ impl Chooser<'_> {
             let sql = "SELECT (SELECT random()) IN (SELECT value FROM seeded)";
             return Some(Action::Probe(Probe::Seeded, sql.to_owned()));
         }
+        if !in_transaction && self.uses(Feature::ReadOnly, 3) {
+            return Some(query("SELECT pg_is_in_recovery()"));
+        }
         if self.uses(Feature::Literals, 20) {
             return Some(self.literal());
         }

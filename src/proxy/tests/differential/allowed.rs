@@ -7,8 +7,15 @@
 //! 3. The sequence of `setseed()` may end with the transaction. No other client continues it.
 //! 4. ParameterStatus messages may differ if the parameters are equal at each ReadyForQuery.
 //! 5. A session that was open during `ALTER ROLE ... SET` may get the new default.
-//! 6. The backend's process ID and `pg_prepared_statements` describe the current server connection.
-//!    Programs do not query them.
+//! 6. A statement is prepared again after its client has moved. If that fails, Bind reports it instead of an
+//!    error in the arguments.
+//!
+//! Programs avoid the following, because no comparison is possible:
+//!
+//! 7. The backend's process ID, `pg_prepared_statements`, and `pg_is_in_recovery()` in a read-only transaction
+//!    describe the current server connection.
+//! 8. After a client has moved, a function or `DO` block does not see its prepared statements until it uses them.
+//! 9. A custom setting is lost with the transaction if its name is computed.
 
 use crate::reply::Reply;
 
@@ -35,6 +42,16 @@ fn outcome(replies: &[Reply]) -> Option<Result<Option<&str>, &str>> {
     })
 }
 
+/// Difference 6.
+fn is_reparse_error(direct: &Reply, pooled: &Reply) -> bool {
+    let (Reply::Error { code: direct, text }, Reply::Error { code: pooled, .. }) = (direct, pooled)
+    else {
+        return false;
+    };
+    let is_in_arguments = direct == "08P01" || text.contains(" parameter $1");
+    is_in_arguments && (pooled.starts_with("42") || pooled == "0A000")
+}
+
 /// Whether the replies of a pooled port are equal to PostgreSQL's apart from the list above.
 pub fn equivalent(
     direct: &[Reply],
@@ -59,5 +76,8 @@ pub fn equivalent(
             | (Some(Probe::SequenceValue), Some(Ok(Some(_))), Some(Ok(None) | Err("55000")))
             | (Some(Probe::Seeded), Some(Ok(Some("t"))), Some(Ok(Some("f"))))
     );
-    direct == pooled || (excused && direct.last() == pooled.last())
+    let is_equal =
+        |(direct, pooled): (&Reply, &Reply)| direct == pooled || is_reparse_error(direct, pooled);
+    (direct.len() == pooled.len() && direct.iter().zip(&pooled).all(is_equal))
+        || (excused && direct.last() == pooled.last())
 }

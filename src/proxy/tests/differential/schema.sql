@@ -70,7 +70,12 @@ BEGIN
     WHEN 'channel' THEN LISTEN news;
     WHEN 'number' THEN PERFORM nextval('public.numbers');
     WHEN 'seed' THEN PERFORM setseed(0.5);
-    WHEN 'plan' THEN EXECUTE 'PREPARE s3 AS SELECT ''prepared by a trigger''';
+    WHEN 'plan' THEN
+        BEGIN
+            EXECUTE 'PREPARE by_trigger AS SELECT 1';
+        EXCEPTION WHEN duplicate_prepared_statement THEN
+            NULL;
+        END;
     END CASE;
     RETURN NULL;
 END $$;

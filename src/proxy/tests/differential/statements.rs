@@ -132,7 +132,7 @@ const SETTINGS: &[Template] = &[
 ];
 
 const CUSTOM_SETTINGS: &[Template] = &[
-    sql("SET {|LOCAL }{app.tenant|\"app\".\"tenant\"|app.\"Tenant\"} = '{a|b|c}'"),
+    sql("SET {|LOCAL }{app.tenant|\"app\".\"tenant\"|app.\"Other\"} = '{a|b|c}'"),
     sql("SELECT set_config('app.tenant', $1, {true|false})").with("{a|b|c}"),
     sql("SELECT set_config($1, 'of #', false)").with("app.{tenant|other}"),
     sql("{RESET app.tenant|RESET ALL|DISCARD ALL}"),
@@ -210,7 +210,7 @@ const READ_ONLY: &[Template] = &[
     sql("SELECT last_value FROM numbers"),
     sql("LOCK lock_target IN {ROW SHARE|EXCLUSIVE} MODE NOWAIT"),
     sql("SELECT n FROM counters WHERE client = # FOR UPDATE"),
-    sql("{SELECT pg_is_in_recovery()|SHOW transaction_read_only|SET TRANSACTION READ WRITE}"),
+    sql("{SHOW transaction_read_only|SET TRANSACTION READ WRITE}"),
 ];
 
 const SERIALIZABLE: &[Template] = &[
@@ -226,7 +226,7 @@ const SQL_PREPARE: &[Template] = &[
     sql("PREPARE {s1|s2}(int) AS INSERT INTO items VALUES (#, $1)").pins(),
     sql("INSERT INTO effects VALUES ('plan', '')").pins(),
     // A prepared EXECUTE could call itself.
-    sql("EXECUTE {s1|s2|s3}").never_prepared(),
+    sql("EXECUTE {s1|s2|s3|by_trigger}").never_prepared(),
     sql("EXECUTE {s1|s2|s3}{|(9)}").never_prepared(),
     sql("{DEALLOCATE s1|DEALLOCATE PREPARE s2|DEALLOCATE s3|DEALLOCATE ALL|DISCARD ALL}"),
 ];
