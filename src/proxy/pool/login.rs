@@ -1,17 +1,17 @@
 //! Admits a client to a pool.
 //!
 //! PostgreSQL decides: the proxy logs in with the client's credentials and startup message. That login is skipped only
-//! if the primary's catalogs show, at this moment, that nothing it depends on has changed since an earlier one.
+//! if the catalogs show, at this moment, that nothing it depends on has changed since an earlier one.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::allocator::{Pool, Pools};
+use super::allocator::{Grant, Pool, Pools, Request};
 use super::connect::{RETRY_BACKOFF, is_too_many_connections, make_room};
 use super::group::{Group, Membership};
-use super::internal::column;
+use super::internal::{self, Batch, Internal, column};
 use super::parameters::{APPLICATION_NAME, Parameters};
 use super::server::{Class, NewSession, OPEN_TIMEOUT, Server, Target, timed_out};
 use super::session_state::{Isolation, SessionState};
@@ -33,14 +33,19 @@ const TICKET_LIFETIME: Duration = Duration::from_secs(60);
 /// Maximum number of tickets per user and database, each for another startup message.
 const TICKETS_MAX: usize = 16;
 
+/// How long a login waits for a pooled connection, and then for the local standby, to make sure that the catalogs
+/// there are current. Otherwise it is checked on a new connection.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(20);
+const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(1);
+
 /// The password verifier, and everything else that decides the outcome of a login. No row if only a login can tell:
-/// on a standby, which may lag, with a connection limit, and where a login would fail or fire a trigger.
+/// with a connection limit, and where it would fail or fire a trigger.
 const LOGIN_FACTS: &str = "SELECT r.rolpassword, concat_ws(' ', r, d.oid, pg_conf_load_time(), \
     ARRAY(SELECT s::text FROM pg_db_role_setting s \
       WHERE setrole IN (0, r.oid) AND setdatabase IN (0, d.oid) ORDER BY setdatabase, setrole), \
-    (SELECT concat(count(*), '/', sum(xmin::text::int8)) FROM pg_auth_members)) \
-    FROM pg_authid r, pg_database d WHERE NOT pg_is_in_recovery() \
-    AND r.rolcanlogin AND coalesce(r.rolvaliduntil > now(), true) AND r.rolconnlimit = -1 \
+    (SELECT concat(count(*), '/', sum(xmin::text::int8)) FROM pg_auth_members)), pg_is_in_recovery() \
+    FROM pg_authid r, pg_database d \
+    WHERE r.rolcanlogin AND coalesce(r.rolvaliduntil > now(), true) AND r.rolconnlimit = -1 \
     AND d.datallowconn AND d.datconnlimit = -1 AND has_database_privilege(r.oid, d.oid, 'CONNECT') \
     AND to_jsonb(d) ->> 'dathasloginevt' IS DISTINCT FROM 'true'";
 
@@ -217,11 +222,10 @@ async fn admit_at(
     epoch: u64,
 ) -> Result<Admission, Failure> {
     let group = &pool.group;
-    let facts = login_facts(port, group, target.keys).await;
     let is_for_client = |ticket: &Ticket| ticket.admission.class.start == *target.start;
-    let reusable = || {
+    let find = |facts: &Facts| {
         let is_valid = |ticket: &&Ticket| {
-            Some(&ticket.facts) == facts.as_ref()
+            ticket.facts == facts.summary
                 && ticket.epoch == epoch
                 && ticket.issued.elapsed() < TICKET_LIFETIME
         };
@@ -231,8 +235,18 @@ async fn admit_at(
             .find(|t| is_for_client(t))
             .map(|t| t.admission.clone())
     };
+    let mut facts = login_facts(port, group, target.keys).await;
     // While there is room, each client brings a connection along. Later its password may not work any more.
     let slot = pools.reserve(pool);
+    if let Some(earlier) =
+        facts.as_ref().filter(|facts| facts.may_lag && slot.is_none()).and_then(find)
+        && standby_catches_up(port, pools, pool, earlier.class, epoch).await.is_some()
+    {
+        facts = login_facts(port, group, target.keys)
+            .await
+            .map(|facts| Facts { may_lag: false, ..facts });
+    }
+    let reusable = || facts.as_ref().filter(|facts| !facts.may_lag).and_then(find);
     let mut _permit = None;
     if slot.is_none() {
         if reusable().is_none() {
@@ -254,7 +268,7 @@ async fn admit_at(
     }
     let session = opened?;
     let admission = Admission::of(&session);
-    if let Some(facts) = facts {
+    if let Some(Facts { summary: facts, .. }) = facts {
         let mut tickets = lock(&group.tickets);
         tickets.retain(|ticket| !is_for_client(ticket));
         if tickets.len() >= TICKETS_MAX {
@@ -269,11 +283,59 @@ async fn admit_at(
     Ok(admission)
 }
 
-async fn login_facts(port: &Port, group: &Group, keys: &Keys) -> Option<Vec<u8>> {
+/// Waits until the local standby has replayed all that the primary has written by now.
+async fn standby_catches_up(
+    port: &Port,
+    pools: &Arc<Pools>,
+    pool: &Pool,
+    class: Arc<Class>,
+    epoch: u64,
+) -> Option<()> {
+    let request =
+        Request { class, epoch: Some(epoch), previous: None, can_open: false, needs_unused: false };
+    let Grant::Server(server) =
+        timeout(CATCH_UP_TIMEOUT, pools.acquire(pool, request)).await.ok()??
+    else {
+        return None;
+    };
+    let (mut server, mut batch) = (server.take_over().await?, Batch::default());
+    let prepared = &mut server.backend.internal;
+    batch.begin(prepared);
+    let asked = batch.execute(
+        prepared,
+        Internal::Once,
+        "SELECT pg_catalog.pg_current_wal_insert_lsn()",
+        &[],
+    );
+    batch.commit(prepared);
+    let mut notifications = Vec::new();
+    let run = internal::run(&mut server.wire, &mut server.backend, batch, &mut notifications);
+    let results = timeout(OPEN_TIMEOUT, run).await.ok()?.ok()?;
+    pools.release(server);
+    let lsn = literal(str::from_utf8(results.value(asked, 0)?).ok()?);
+    let (member, deadline) = (port.place.verifiers.as_ref()?, Instant::now() + CATCH_UP_TIMEOUT);
+    while member.query(format!("SELECT WHERE pg_last_wal_replay_lsn() >= {lsn}")).await?.is_empty()
+    {
+        (Instant::now() < deadline).then_some(())?;
+        sleep(CATCH_UP_POLL_INTERVAL).await;
+    }
+    Some(())
+}
+
+/// The result of [`LOGIN_FACTS`] on the local member.
+struct Facts {
+    summary: Vec<u8>,
+    /// The member is a standby, which may not have replayed a change yet.
+    may_lag: bool,
+}
+
+async fn login_facts(port: &Port, group: &Group, keys: &Keys) -> Option<Facts> {
     let (user, database) = (literal(&group.user), literal(&group.database));
     let sql = format!("{LOGIN_FACTS} AND r.rolname = {user} AND d.datname = {database}");
     let row = port.place.verifiers.as_ref()?.query(sql).await?.pop()?;
     // The password may have changed, or the name passed to another role, while the client was authenticating.
     let verifier = Verifier::read(str::from_utf8(column(&row, 0)).ok()?)?;
-    verifier.accepts(keys).then(|| column(&row, 1).to_vec())
+    verifier
+        .accepts(keys)
+        .then(|| Facts { summary: column(&row, 1).to_vec(), may_lag: column(&row, 2) != b"f" })
 }

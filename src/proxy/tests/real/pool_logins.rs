@@ -76,3 +76,31 @@ async fn a_new_password_does_not_end_established_sessions() {
     let (waited, _) = tokio::join!(answer(&second, "SELECT 2"), answer(&first, "COMMIT"));
     assert_eq!((waited, answer(&first, "SELECT 3").await), ("2".to_owned(), "3".to_owned()));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_standby_vouches_for_a_login_only_while_it_is_current() {
+    let primary = Postgres::primary();
+    let standby = primary.standby();
+    let (_way, port) = pool::shares(&primary, |settings| {
+        (settings.pool_size, settings.clusters[0].verifiers) = (1, Some(standby.source()));
+    });
+    let (admin, replay, _established) =
+        (primary.superuser().await, standby.superuser().await, enter(port).await);
+    for sql in ["ALTER SYSTEM SET log_connections = on", "SELECT pg_reload_conf()"] {
+        admin.batch_execute(sql).await.expect(sql);
+    }
+    until("logins are logged", async || {
+        primary.superuser().await;
+        primary.log().contains("authorized: user=postgres")
+    })
+    .await;
+    let logins = || primary.log().matches("authorized: user=app").count();
+    until("a login needs no new backend", async || {
+        let before = logins();
+        on_login(port, "SELECT 1").await == "1" && logins() == before
+    })
+    .await;
+    replay.batch_execute("SELECT pg_wal_replay_pause()").await.expect("a pause");
+    admin.batch_execute("REVOKE CONNECT ON DATABASE postgres FROM PUBLIC").await.expect("a change");
+    assert_eq!(on_login(port, "SELECT 1").await, "42501");
+}
