@@ -4,7 +4,7 @@
 
 use std::borrow::Cow;
 
-use crate::sql::{Kind, Token, valid_readings};
+use crate::sql::{Kind, Token, is_relative_time, valid_readings};
 use crate::touch::touches;
 
 /// Where a statement may run.
@@ -73,6 +73,10 @@ pub(crate) fn classify<'a>(text: &'a [u8], names: &mut Vec<Cow<'a, [u8]>>) -> Re
     }
     let (mut is_timed, mut introspects) = (false, false);
     for (i, token) in statement.iter().enumerate() {
+        // Its value is fixed at Parse, so the statement has to stay on one connection.
+        if token.string().is_some_and(|string| is_relative_time(&string)) {
+            return Reads::No;
+        }
         let Some(name) = token.name() else { continue };
         let is_among = |words: &[&str]| words.iter().any(|word| word.as_bytes() == &*name);
         // A name with Unicode escapes could be any name.
@@ -139,6 +143,7 @@ mod tests {
             "SELECT * INTO x FROM t",
             "WITH x AS (DELETE FROM t RETURNING *) SELECT * FROM x",
             "SELECT nextval('s')",
+            "SELECT * FROM t WHERE day >= 'today'",
             "SELECT app.enter($1)",
             "SELECT state FROM pg_stat_activity",
             "SELECT state FROM U&\"\\0070g_stat_activity\"",

@@ -85,6 +85,16 @@ fn undouble(text: &[u8], quote: u8) -> Cow<'_, [u8]> {
     Cow::Owned(text.iter().copied().filter(keep).collect())
 }
 
+/// Whether a string constant is one that PostgreSQL replaces with the current time when it parses the statement.
+pub(crate) fn is_relative_time(string: &[u8]) -> bool {
+    let mut words = string.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
+    let first = words.next().unwrap_or_default();
+    ["now", "today", "tomorrow", "yesterday"]
+        .iter()
+        .any(|word| first.eq_ignore_ascii_case(word.as_bytes()))
+        && words.next().is_none_or(|time| time[0].is_ascii_digit())
+}
+
 /// Splits a message body at its first zero byte.
 pub(crate) fn split_cstring(bytes: &[u8]) -> (&[u8], &[u8]) {
     let end = bytes.iter().position(|b| *b == 0).unwrap_or(bytes.len());

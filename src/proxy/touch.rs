@@ -197,6 +197,17 @@ const KNOWN: &[&str] = &[
     "within",
 ];
 
+/// See [`Effect::binds_backend`]. Sorted.
+const BINDS_BACKEND: &[&str] = &[
+    "pg_backup_start",
+    "pg_copy_logical_replication_slot",
+    "pg_copy_physical_replication_slot",
+    "pg_create_logical_replication_slot",
+    "pg_create_physical_replication_slot",
+    "pg_replication_origin_session_setup",
+    "pg_start_backup",
+];
+
 /// What statements may do beside reading and writing.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Effect {
@@ -206,10 +217,14 @@ pub(crate) struct Effect {
     pub(crate) commits: bool,
     /// They may give a transaction up, so that what follows stands alone.
     gives_up: bool,
-    /// They call `lastval` or `currval`.
-    pub(crate) asks_number: bool,
+    /// They call `lastval` or `currval` before anything in them could have used a sequence.
+    asks_number: bool,
+    /// They call `nextval`, or insert rows.
+    takes_number: bool,
     /// They seed the random number generator.
     seeds: bool,
+    /// They call a replication or backup function whose state belongs to the backend, and cannot be listed.
+    binds_backend: bool,
     /// They call `current_setting`.
     reads_setting: bool,
     /// They call `set_config`.
@@ -224,7 +239,7 @@ impl Effect {
         let mut effect = Self::default();
         // Whether what comes next is the name of a table or an alias, which its columns may follow.
         let (mut names, mut named) = (false, false);
-        let mut updates = false;
+        let (mut updates, mut inserts) = (false, false);
         for word in words(text) {
             // Between the quoted parts of one name.
             if word.text == b"." {
@@ -238,13 +253,17 @@ impl Effect {
                 effect.gives_up |= word.is("rollback") || word.is("abort");
                 effect.touches |= !word.among(HARMLESS);
                 updates = word.is("update");
+                effect.takes_number |= std::mem::replace(&mut inserts, word.is("insert"));
                 effect.names_statements |= word.is("prepare") || word.is("deallocate");
             }
             if word.is_called && !named {
                 let function = word.last();
                 effect.touches |= !word.among(KNOWN);
-                effect.asks_number |= function.is("lastval") || function.is("currval");
+                effect.asks_number |=
+                    !effect.takes_number && (function.is("lastval") || function.is("currval"));
+                effect.takes_number |= function.is("nextval");
                 effect.seeds |= function.is("setseed");
+                effect.binds_backend |= function.begins("pg_") && function.among(BINDS_BACKEND);
                 effect.reads_setting |= function.is("current_setting");
                 effect.writes_setting |= function.is("set_config");
             }
@@ -256,6 +275,7 @@ impl Effect {
                 || (updates && word.last().is("pg_settings"));
             names = ["into", "as", "update", "table"].iter().any(|before| word.is(before));
         }
+        effect.takes_number |= inserts;
         effect
     }
 
@@ -281,7 +301,9 @@ pub(crate) struct Trace {
     pub(crate) ignores_statements: bool,
     /// `setseed` has been called.
     pub(crate) is_seeded: bool,
-    /// `lastval` or `currval` has been called since the caller cleared this.
+    /// The current transaction may have used a sequence.
+    pub(crate) took_number: bool,
+    /// `lastval` or `currval` has been called for an earlier transaction, since the caller cleared this.
     pub(crate) asked_number: bool,
     /// What is under way may make something final: nobody can say then what became of it.
     pub(crate) may_commit: bool,
@@ -337,6 +359,7 @@ impl Trace {
             known.commits |= effect.commits;
             known.gives_up |= effect.gives_up;
             known.asks_number |= effect.asks_number;
+            known.takes_number |= effect.takes_number;
             known.seeds |= effect.seeds;
             known.writes_setting |= effect.writes_setting;
         }
@@ -362,7 +385,8 @@ impl Trace {
     fn apply(&mut self, effect: Effect) {
         self.is_touched |= effect.touches;
         self.is_seeded |= effect.seeds;
-        self.asked_number |= effect.asks_number;
+        self.asked_number |= effect.asks_number && !self.took_number;
+        self.took_number |= effect.takes_number;
     }
 
     /// The client has sent the message that runs a portal.
@@ -382,6 +406,7 @@ impl Trace {
         (self.may_commit, self.gives_up) = (false, false);
         if !is_within {
             self.portals.clear();
+            self.took_number = false;
         }
     }
 
@@ -395,6 +420,9 @@ impl Trace {
         if effect.touches || effect.reads_setting {
             self.names.scan(text);
             self.check_names();
+        }
+        if effect.binds_backend {
+            self.pinned = Some("it has called a replication or backup function");
         }
         if effect.touches && words(text).any(|w| w.is_first && w.is("load")) {
             self.pinned = Some("it has loaded a library");
@@ -520,7 +548,7 @@ mod tests {
 
     #[test]
     fn lists_are_sorted() {
-        assert!(HARMLESS.is_sorted() && KNOWN.is_sorted());
+        assert!(HARMLESS.is_sorted() && KNOWN.is_sorted() && BINDS_BACKEND.is_sorted());
     }
 
     #[test]
@@ -591,6 +619,18 @@ mod tests {
         assert!(trace.is_touched && trace.names.iter().count() == 0, "{trace:?}");
         trace.sent(b'Q', b"LOAD 'auto_explain'\0", true);
         assert!(trace.pinned.is_some());
+    }
+
+    #[test]
+    fn lastval_of_an_earlier_transaction_is_noticed() {
+        let asks = |queries: &[&str]| {
+            let mut trace = Trace::default();
+            queries.iter().for_each(|text| trace.sent(b'Q', text.as_bytes(), true));
+            trace.asked_number
+        };
+        assert!(asks(&["SELECT lastval()"]) && asks(&["INSERT INTO child VALUES (currval('s'))"]));
+        assert!(!asks(&["INSERT INTO t DEFAULT VALUES; SELECT lastval()"]));
+        assert!(!asks(&["BEGIN", "SELECT nextval('s')", "SELECT currval('s')"]));
     }
 
     #[test]

@@ -127,7 +127,7 @@ fn server_info(status: &Arc<Status>) -> Option<ServerInfo> {
         Usage::Active => ServerState::Active,
         Usage::Pinned => ServerState::Pinned,
         Usage::Idle | Usage::Releasing if client.is_some() => ServerState::Idle,
-        Usage::Idle | Usage::Releasing | Usage::Free => ServerState::Free,
+        Usage::Idle | Usage::Releasing | Usage::Closing | Usage::Free => ServerState::Free,
     };
     Some(ServerInfo { pid: status.backend.get()?.0, state, client, age: status.created.elapsed() })
 }
@@ -171,7 +171,7 @@ impl Pools {
         pools.flat_map(|state| state.slots.values()).fold((0, 0), |(busy, free), status| {
             match status.usage() {
                 Usage::Active | Usage::Pinned => (busy + 1, free),
-                Usage::Idle | Usage::Releasing | Usage::Free => (busy, free + 1),
+                Usage::Idle | Usage::Releasing | Usage::Closing | Usage::Free => (busy, free + 1),
             }
         })
     }

@@ -127,7 +127,7 @@ pub(super) struct Deferred {
 
 impl Deferred {
     pub(super) fn close(&mut self, server: Box<Server>) {
-        server.slot.status.set(Usage::Releasing);
+        server.slot.status.set(Usage::Closing);
         self.closes.push(server);
     }
 }
@@ -329,7 +329,7 @@ impl Pools {
         let related =
             |other: &Group| (other.user == pool.group.user, other.database == pool.group.database);
         let server = candidates.max_by_key(|state| related(&state.pool.group))?.free.remove(0);
-        server.slot.status.set(Usage::Releasing);
+        server.slot.status.set(Usage::Closing);
         Some(server)
     }
 
@@ -369,7 +369,8 @@ impl Pools {
     }
 
     fn grant(self: &Arc<Self>, registry: &mut Registry, pool: &Pool, deferred: &mut Deferred) {
-        let mut index = 0;
+        // `passed` counts the waiters for whom a connection of another class is being closed.
+        let (mut index, mut passed) = (0, 0);
         let mut has_room = registry.obstacle(pool).is_none();
         while let Some(state) =
             registry.pools.get_mut(&pool.id).filter(|state| index < state.waiters.len())
@@ -378,9 +379,12 @@ impl Pools {
             let grant = match state.take_free(index) {
                 Some(server) => Grant::Server(server),
                 None if has_room && can_open => Grant::Slot(self.new_slot(state)),
-                // A free connection of another class is closed for this waiter, and not given to a later one.
-                None if can_open || (!has_room && state.free.is_empty()) => return,
+                None if !has_room && state.free.is_empty() => return,
                 None => {
+                    passed += usize::from(can_open);
+                    if passed > state.count(Usage::Closing) && !state.free.is_empty() {
+                        deferred.close(state.free.remove(0));
+                    }
                     index += 1;
                     continue;
                 }
@@ -480,7 +484,7 @@ impl Registry {
             self.wanted.push(state.pool.clone());
             for status in state.slots.values() {
                 match status.usage() {
-                    Usage::Releasing => releasing += 1,
+                    Usage::Releasing | Usage::Closing => releasing += 1,
                     usage @ (Usage::Idle | Usage::Free) => {
                         unused.push((usage, state.pool.id, status.clone()))
                     }

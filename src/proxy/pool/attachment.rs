@@ -94,6 +94,8 @@ pub(super) struct Attachment<'a> {
     is_lost: bool,
     /// A cancel request has been sent for the current batch.
     is_canceled: bool,
+    /// The backend has been seen to wait for synchronous standbys, and must not be canceled.
+    awaits_standbys: bool,
     /// The connection is known to be unusable.
     is_broken: bool,
     /// Since when the session has been used without being inspected.
@@ -140,6 +142,7 @@ impl<'a> Attachment<'a> {
             is_movable: false,
             is_lost: false,
             is_canceled: false,
+            awaits_standbys: false,
             is_broken: false,
             uninspected_since: None,
             is_inspection_due: false,
@@ -301,6 +304,7 @@ impl<'a> Attachment<'a> {
     /// Whether everything that the client has sent is answered, and the answers are delivered.
     fn is_settled(&self) -> bool {
         self.exchange.is_settled()
+            && self.to_server.is_empty()
             && self.client.to_client.is_empty()
             && !self.client.guard.is_holding()
             && self.server.wire.rest.is_empty()
@@ -314,6 +318,7 @@ impl<'a> Attachment<'a> {
     /// Whether what is outstanding could commit a transaction.
     fn may_commit(&self) -> bool {
         self.exchange.is_running()
+            && self.exchange.has_executed
             && (self.exchange.status == IDLE || self.client.session.trace.may_commit)
     }
 
@@ -394,10 +399,8 @@ impl<'a> Attachment<'a> {
             return Err(self.on_server_lost(Vec::new()).await);
         } else if self.is_at_rest() && self.is_held {
             return self.finish_transaction().await;
-        } else if self.is_at_rest() {
-            return self.offer_barrier().await;
         }
-        Ok(())
+        self.offer_barrier().await
     }
 
     /// Nothing is sent meanwhile, so that a late cancel request cannot hit the next statement.
@@ -406,7 +409,10 @@ impl<'a> Attachment<'a> {
         match &self.server.cancel_key {
             Some(key) if self.exchange.is_running() => {
                 self.is_canceled = true;
-                self.client.guard.cancel(&self.server.slot.pool.address, key, may_commit).await?;
+                let canceled =
+                    self.client.guard.cancel(&self.server.slot.pool.address, key, may_commit).await;
+                self.awaits_standbys = canceled.is_err();
+                canceled?;
             }
             _ if self.client.guard.is_holding() => self.client.guard.cancel_held(),
             _ if self.is_at_rest() => _ = self.client.cancel_waiting().await,

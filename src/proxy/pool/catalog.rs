@@ -15,7 +15,8 @@ use crate::state::{identifier, literal};
 
 /// A scan is repeated after this multiple of its own duration, which bounds its share of a connection's time.
 const SCAN_INTERVAL_FACTOR: u32 = 100;
-const SCAN_INTERVAL_MAX: Duration = Duration::from_secs(10);
+/// A function that was replaced through another port is noticed after this time at the latest.
+const SCAN_INTERVAL_MAX: Duration = Duration::from_secs(5);
 /// Maximum number of setting names that are taken from the catalogs.
 const NAMES_MAX: usize = 1000;
 
@@ -113,8 +114,8 @@ pub(super) const HAS_REMOTE: &str = "quorate_proxy: remote";
 /// The result of a scan.
 #[derive(Debug)]
 pub(super) struct Catalog {
-    /// The OIDs of the extensions that were installed.
-    extensions: Vec<u8>,
+    /// Identifies the extensions and the newest function at the time of the scan.
+    version: Vec<u8>,
     scanned: Instant,
     valid_for: Duration,
     pub(super) setting_names: BTreeSet<String>,
@@ -129,7 +130,7 @@ pub(super) struct Catalog {
 impl Catalog {
     pub(super) fn new(
         rows: &[Row],
-        extensions: &[u8],
+        version: &[u8],
         started: Instant,
         stateless: &[String],
     ) -> Self {
@@ -153,9 +154,8 @@ impl Catalog {
         }
         let block = |checks| format!("DO {}", literal(&format!("BEGIN {checks} END")));
         let connection_check = (!checks.is_empty()).then(|| block(checks));
-        let extensions = extensions.to_vec();
         Self {
-            extensions,
+            version: version.to_vec(),
             scanned: started,
             valid_for,
             setting_names,
@@ -165,9 +165,9 @@ impl Catalog {
         }
     }
 
-    /// Whether it can be used for a database that has these extensions, and whose last known DDL was at `changed`.
-    pub(super) fn is_current(&self, extensions: &[u8], changed: Option<Instant>) -> bool {
-        self.extensions == extensions
+    /// Whether it can be used for a database with this version, whose last known DDL was at `changed`.
+    pub(super) fn is_current(&self, version: &[u8], changed: Option<Instant>) -> bool {
+        self.version == version
             && self.scanned.elapsed() < self.valid_for
             && changed.is_none_or(|changed| changed < self.scanned)
     }

@@ -38,7 +38,8 @@ const SUMMARY: &str = "SELECT \
     EXISTS (SELECT pg_catalog.pg_listening_channels()), \
     (SELECT pg_catalog.sum(CASE WHEN from_sql THEN 1000000 ELSE 1 END) FROM pg_catalog.pg_prepared_statement() \
        WHERE from_sql OR NOT pg_catalog.starts_with(name, 'quorate_proxy_')), \
-    ARRAY(SELECT oid FROM pg_catalog.pg_extension), \
+    ARRAY(SELECT oid FROM pg_catalog.pg_extension) OPERATOR(pg_catalog.||) \
+       (SELECT pg_catalog.max(oid) FROM pg_catalog.pg_proc), \
     pg_catalog.current_setting('role'), \
     pg_catalog.current_setting('default_transaction_isolation')";
 
@@ -51,7 +52,8 @@ mod summary {
     pub(super) const LISTENS: usize = 4;
     /// Equals the number of statements unless one was prepared by SQL.
     pub(super) const STATEMENTS: usize = 5;
-    pub(super) const EXTENSIONS: usize = 6;
+    /// Changes when an extension or a function is created.
+    pub(super) const CATALOG_VERSION: usize = 6;
     pub(super) const ROLE: usize = 7;
     pub(super) const ISOLATION: usize = 8;
 }
@@ -70,7 +72,8 @@ const STATEMENTS: &str = "SELECT name, CASE WHEN from_sql THEN statement END, \
     WHERE from_sql OR NOT pg_catalog.starts_with(name, 'quorate_proxy_')";
 /// Settings for catalog queries that are too long to qualify. They end with the transaction.
 const CATALOG_SETTINGS: &str = "SELECT pg_catalog.set_config('search_path', 'pg_catalog, pg_temp', true), \
-    pg_catalog.set_config('jit', 'off', true), pg_catalog.set_config('statement_timeout', '0', true)";
+    pg_catalog.set_config('jit', 'off', true), pg_catalog.set_config('statement_timeout', '0', true), \
+    pg_catalog.set_config('lock_timeout', '1s', true)";
 
 /// Starts a transaction for catalog queries without qualified names.
 pub(super) fn begin_catalog_query(prepared: &mut Prepared) -> Batch {
@@ -111,14 +114,14 @@ impl Inspection<'_> {
             let check = catalog.as_ref().and_then(|catalog| catalog.connection_check.clone());
             check.iter().for_each(|check| _ = batch.execute(prepared, Internal::Once, check, &[]));
             let results = self.commit(batch).await?;
-            let extensions = results.value(first, summary::EXTENSIONS).unwrap_or_default();
+            let version = results.value(first, summary::CATALOG_VERSION).unwrap_or_default();
             if catalog
                 .as_ref()
-                .is_some_and(|known| known.is_current(extensions, self.group.last_ddl()))
+                .is_some_and(|known| known.is_current(version, self.group.last_ddl()))
             {
                 break (names, results, first);
             }
-            let scanned = self.scan(extensions).await?;
+            let scanned = self.scan(version).await?;
             let is_covered =
                 scanned.connection_check == check && scanned.setting_names.is_subset(&names);
             catalog = Some(scanned);
@@ -155,7 +158,9 @@ impl Inspection<'_> {
         ];
         let reason = reasons.into_iter().find_map(|(holds, reason)| holds.then_some(reason));
         let pin = pin.or_else(|| reason.or(self.session.trace.pinned).map(str::to_owned));
-        self.server.is_tainted |= has_notice(catalog::HAS_REMOTE)
+        // The temporary schema and its buffers outlive the objects.
+        self.server.is_tainted |= value(summary::TEMP_SCHEMA) != b"0"
+            || has_notice(catalog::HAS_REMOTE)
             || catalog.is_some_and(|catalog| !catalog.stateful.is_empty());
         let session = &mut *self.session;
         session.trace.keep(|name| session.statements.get(name).is_some());
@@ -165,7 +170,8 @@ impl Inspection<'_> {
             || session.statements.depend_on_parse_time();
         session.mobility = match pin {
             Some(reason) => Mobility::Pinned(reason),
-            None if is_sticky => Mobility::Sticky,
+            // On a standby that would keep the client from writing.
+            None if is_sticky && self.server.epoch.is_some() => Mobility::Sticky,
             None => Mobility::Free,
         };
         Ok(())
@@ -193,17 +199,13 @@ impl Inspection<'_> {
         Ok(self.server.summary_sql.insert(sql.into()).clone())
     }
 
-    async fn scan(&mut self, extensions: &[u8]) -> Result<Arc<Catalog>, Error> {
+    async fn scan(&mut self, version: &[u8]) -> Result<Arc<Catalog>, Error> {
         let (started, prepared) = (Instant::now(), &mut self.server.backend.internal);
         let mut batch = begin_catalog_query(prepared);
         let scan = batch.execute(prepared, Internal::Once, catalog::SCAN, &[]);
         let results = self.commit(batch).await?;
-        let scanned = Arc::new(Catalog::new(
-            results.rows(scan),
-            extensions,
-            started,
-            self.stateless_extensions,
-        ));
+        let scanned =
+            Arc::new(Catalog::new(results.rows(scan), version, started, self.stateless_extensions));
         let previous = lock(&self.group.catalog).replace(scanned.clone());
         if !scanned.stateful.is_empty()
             && previous.is_none_or(|known| known.stateful != scanned.stateful)
@@ -347,7 +349,8 @@ impl Inspection<'_> {
             }
             let query = str::from_utf8(column(row, 1)).ok().zip(str::from_utf8(name).ok());
             let query = query.and_then(|(text, name)| prepared::query(text, name));
-            let Some(query) = query.filter(|_| !name.starts_with(b"quorate_proxy_")) else {
+            let Some(query) = query.filter(|_| !name.starts_with(internal::NAME_PREFIX.as_bytes()))
+            else {
                 let name = String::from_utf8_lossy(name);
                 return Ok(Some(format!(
                     "its statement {name} cannot be told from what was sent with it: send PREPARE by itself"

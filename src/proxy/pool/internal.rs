@@ -24,6 +24,7 @@ pub(super) enum Internal {
     ResetAll,
     ResetRole,
     DiscardSequences,
+    DiscardPlans,
     Seed,
     Set,
     Get,
@@ -37,8 +38,11 @@ pub(super) enum Internal {
     Once,
 }
 
+/// The beginning of their names.
+pub(super) const NAME_PREFIX: &str = "quorate_proxy_";
+
 fn name(number: u32) -> String {
-    format!("quorate_proxy_{number}")
+    format!("{NAME_PREFIX}{number}")
 }
 
 /// Which of them a backend has, as bit sets.

@@ -62,12 +62,13 @@ impl Parameters {
         }
     }
 
-    /// The parameters that make a constant mean something else under `other`, with their values here.
+    /// The parameters that make a constant mean something else under `other`, with their values here. If `other` is
+    /// unknown, that is all of them.
     pub(super) fn affecting_constants<'a>(
         &'a self,
-        other: &'a Self,
+        other: Option<&'a Self>,
     ) -> impl Iterator<Item = (&'static str, &'a [u8])> {
         let own = AFFECT_CONSTANTS.into_iter().map(|name| (name, self.get(name)));
-        own.filter(|(name, value)| *value != other.get(name))
+        own.filter(move |(name, value)| other.is_none_or(|other| *value != other.get(name)))
     }
 }

@@ -55,6 +55,12 @@ pub(super) fn handoff(
     }
     if previous == Previous::OtherClient {
         batch.execute(prepared, Internal::DiscardSequences, "DISCARD SEQUENCES", &[]);
+        // PL/pgSQL keeps the constants in its plans as the previous client's settings had it read them.
+        if std::mem::take(&mut backend.has_mixed_plans)
+            || backend.parameters.affecting_constants(Some(&session.parameters)).next().is_some()
+        {
+            batch.execute(prepared, Internal::DiscardPlans, "DISCARD PLANS", &[]);
+        }
         let seed = format!("{:e}", random_seed());
         batch.execute(
             prepared,

@@ -113,14 +113,15 @@ fn classify<'a>(
     mut in_transaction: bool,
     names: &mut Vec<Cow<'a, [u8]>>,
 ) -> Option<bool> {
-    let (mut has_read, mut has_ended) = (false, false);
+    let (mut has_read, mut has_ended, mut has_portal) = (false, false, false);
     let mut parsed: BTreeMap<&[u8], Reads> = BTreeMap::new();
     loop {
         let (tag, length) = frames::head(input).ok()??;
         let (first, rest) = split_cstring(input.get(HEAD..length)?);
         input = &input[length..];
+        has_portal |= tag == frontend::BIND && !first.is_empty();
         let reads = match tag {
-            frontend::QUERY => reads::classify(first, names),
+            frontend::QUERY if !has_portal => reads::classify(first, names),
             frontend::PARSE => {
                 let reads = reads::classify(split_cstring(rest).0, names);
                 if reads == Reads::No {
@@ -129,8 +130,6 @@ fn classify<'a>(
                 parsed.insert(first, reads);
                 continue;
             }
-            // A named portal could not follow its transaction to the primary.
-            frontend::BIND if in_transaction && !first.is_empty() => return None,
             frontend::BIND => match parsed.get(split_cstring(rest).0) {
                 Some(reads) => *reads,
                 None => {
@@ -141,6 +140,8 @@ fn classify<'a>(
                 }
             },
             frontend::DESCRIBE | frontend::EXECUTE | frontend::CLOSE => continue,
+            // A named portal could not follow its transaction to the primary.
+            frontend::SYNC if in_transaction && has_portal => return None,
             frontend::SYNC => return Some(has_read || !names.is_empty()),
             _ => return None,
         };

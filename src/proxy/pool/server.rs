@@ -235,7 +235,7 @@ impl Server {
 
     /// Closes an idle connection in the background.
     pub(super) fn close(mut self: Box<Self>) {
-        self.slot.status.set(Usage::Releasing);
+        self.slot.status.set(Usage::Closing);
         // Without a runtime the proxy is exiting, and dropping the connection is enough.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime.spawn(async move {

@@ -95,6 +95,8 @@ pub(super) struct BackendState {
     pub(super) parameters: Parameters,
     /// Whether `parameters` may differ from what the client was told.
     pub(super) parameters_changed: bool,
+    /// Its client has changed how constants are read, so the plans of functions may have been made either way.
+    pub(super) has_mixed_plans: bool,
     /// The `application_name` that `RESET` returns to on this backend.
     pub(super) default_application: Vec<u8>,
 }

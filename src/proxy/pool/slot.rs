@@ -20,6 +20,8 @@ pub(super) enum Usage {
     Idle,
     /// It is about to become free or to be closed.
     Releasing,
+    /// Its backend is exiting.
+    Closing,
     /// Its client cannot give it up.
     Pinned,
     /// It is in the pool's free list.
@@ -57,7 +59,7 @@ impl Status {
     }
 
     pub(super) fn usage(&self) -> Usage {
-        [Usage::Active, Usage::Idle, Usage::Releasing, Usage::Pinned, Usage::Free]
+        [Usage::Active, Usage::Idle, Usage::Releasing, Usage::Closing, Usage::Pinned, Usage::Free]
             [usize::from(self.usage.load(Ordering::SeqCst))]
     }
 

@@ -12,12 +12,9 @@ use super::parameters::Parameters;
 use crate::frames::message;
 use crate::protocol::frontend;
 use crate::reads::{self, Reads};
-use crate::sql::{self, Lexer, NAME_MAX, Token, split_cstring};
+use crate::sql::{self, Lexer, NAME_MAX, Token, is_relative_time, split_cstring};
 use crate::state::literal;
 use crate::touch::Effect;
-
-/// Constants that PostgreSQL replaces with the current time when it parses a statement.
-const RELATIVE_TIMES: [&str; 4] = ["now", "today", "tomorrow", "yesterday"];
 
 static NEXT_ID: AtomicU64 = AtomicU64::new(1);
 
@@ -81,10 +78,7 @@ impl Source {
 
     fn constants(&self) -> Constants {
         let of = |token: Token<'_>| {
-            let string = token.string()?;
-            let first = string.trim_ascii().split(|b| *b == b' ').next().unwrap_or_default();
-            let is_relative =
-                RELATIVE_TIMES.iter().any(|word| first.eq_ignore_ascii_case(word.as_bytes()));
+            let is_relative = is_relative_time(&token.string()?);
             Some(if is_relative { Constants::RelativeTime } else { Constants::Strings })
         };
         let all = || sql::readings(self.text()).flatten().filter_map(of).max();
@@ -180,7 +174,7 @@ impl Statement {
     }
 
     /// Two queries that put the settings of its first Parse in force and take them back again, if that is necessary.
-    pub(super) fn settings_swap(&self, current: &Parameters) -> Option<[String; 2]> {
+    pub(super) fn settings_swap(&self, current: Option<&Parameters>) -> Option<[String; 2]> {
         let (mut apply, mut revert) = (Vec::new(), Vec::new());
         let has_strings = self.source.constants() != Constants::None;
         for (name, value) in self.parsed_under.affecting_constants(current).filter(|_| has_strings)
@@ -297,7 +291,7 @@ mod tests {
         let (before, mut after) = (Arc::new(Parameters::default()), Parameters::default());
         after.set("TimeZone", b"Asia/Tokyo");
         let swaps = |text, current| {
-            statement(text, &before).and_then(|s| s.settings_swap(current)).is_some()
+            statement(text, &before).and_then(|s| s.settings_swap(Some(current))).is_some()
         };
         assert!(
             !swaps("SELECT $1::timestamptz", &after)

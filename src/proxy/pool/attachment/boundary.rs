@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 
+use super::failure::{QUERY_CANCELED, sqlstate};
 use super::{Attachment, End, Phase};
 use crate::login::{Failure, gone};
 use crate::opening::Key;
@@ -132,7 +133,9 @@ impl Attachment<'_> {
         let attempts = async {
             match inspection.run().await {
                 // A function may have deallocated the proxy's statements.
-                Err(Error::Statement(_)) => inspection.run().await,
+                Err(Error::Statement(error)) if sqlstate(&error) != QUERY_CANCELED => {
+                    inspection.run().await
+                }
                 result => result,
             }
         };
@@ -141,6 +144,10 @@ impl Attachment<'_> {
         let session = &mut self.client.session;
         match result {
             Ok(()) => {}
+            // Only plain reads have run there, and a pinned client could not write.
+            Err(Error::Statement(_)) if self.is_movable => {
+                return Err(Error::Connection(Failure::Gone));
+            }
             Err(Error::Statement(error)) => {
                 let error = Failure::Words(error);
                 debug!(%error, "a pooled session could not be inspected, and keeps its connection");
@@ -194,7 +201,7 @@ impl Attachment<'_> {
             return Err(self.on_server_lost(Vec::new()).await);
         }
         let (session, observed) = (&mut self.client.session, self.exchange.observed);
-        if std::mem::take(&mut session.trace.asked_number) && !observed.insert {
+        if std::mem::take(&mut session.trace.asked_number) {
             self.client.connector.group.note_lastval();
             session.needs_sequences = true;
         }
@@ -261,22 +268,21 @@ impl Attachment<'_> {
 
     /// Runs the commit guard's barrier, if the guard cannot open a connection for it.
     pub(super) async fn offer_barrier(&mut self) -> Result<(), End> {
-        let is_spare =
-            self.client.session.mobility == Mobility::Free && self.lingers_until.is_none();
+        // The client may be waiting for this very barrier. It would lose notifications that arrive during it.
+        let is_spare = self.exchange.is_settled()
+            && self.exchange.status == IDLE
+            && self.to_server.is_empty()
+            && self.server.wire.rest.is_empty()
+            && self.client.session.channels.is_empty();
         let Some(barrier) = is_spare.then(|| self.client.guard.take_barrier()).flatten() else {
             return Ok(());
         };
-        self.claim();
-        self.update_mobility().await?;
-        if self.client.session.mobility != Mobility::Free {
-            return Ok(());
-        }
         let is_done = tokio::select! {
             done = timeout(self.port.wait, barrier.run(&mut self.server.wire)) => matches!(done, Ok(Ok(()))),
             () = over(&self.port.place, self.server.epoch) => false,
         };
-        self.is_broken = !is_done;
-        Err(if is_done { End::Release } else { End::Discard })
+        self.has_replies = !self.server.wire.rest.is_empty();
+        if is_done { Ok(()) } else { Err(self.on_server_lost(Vec::new()).await) }
     }
 
     /// Decides whether the next batch runs on this connection.

@@ -18,7 +18,7 @@ use crate::pool::session_state::Mobility;
 use crate::protocol::frontend;
 use crate::refusal::{Refusal, field};
 use crate::sessions::lock;
-use crate::sql::Lexer;
+use crate::sql::{Lexer, split_cstring};
 
 /// After this many connections in a row could not take a client's state, its statement fails.
 const RESET_ATTEMPTS: u8 = 3;
@@ -27,9 +27,9 @@ const NEWS_TIMEOUT: Duration = Duration::from_millis(1500);
 
 const ADMIN_SHUTDOWN: &str = "57P01";
 const CRASH_SHUTDOWN: &str = "57P02";
-const QUERY_CANCELED: &str = "57014";
+pub(super) const QUERY_CANCELED: &str = "57014";
 
-fn sqlstate(error: &[u8]) -> &str {
+pub(super) fn sqlstate(error: &[u8]) -> &str {
     error.get(HEAD..).and_then(|body| field(body, b'C')).unwrap_or_default()
 }
 
@@ -106,17 +106,24 @@ impl Attachment<'_> {
             return End::Discard;
         }
         client.reset_failures = 0;
-        if discards_all(&client.wire.rest) {
-            let session = &mut client.session;
-            session.settings.retain(|(name, _)| name == APPLICATION_NAME.as_bytes());
-            (session.custom_settings, session.role, session.channels) = Default::default();
+        let (resets_settings, resets_role) = resets(&client.wire.rest);
+        let session = &mut client.session;
+        if resets_role && session.role.take().is_some() {
+            return End::Discard;
+        }
+        let is_kept = |(name, _): &(Vec<u8>, Vec<u8>)| name == APPLICATION_NAME.as_bytes();
+        if resets_settings
+            && !(session.custom_settings.is_empty() && session.settings.iter().all(is_kept))
+        {
+            session.settings.retain(is_kept);
+            session.custom_settings.clear();
             return End::Discard;
         }
         // To run it without its role or settings could show it another tenant's rows.
         let refusal = Refusal {
             code: "55000",
             message: format!("could not restore the session's state: {}", Failure::Words(error)),
-            hint: "Run DISCARD ALL, or connect again.".to_owned(),
+            hint: "Run RESET ROLE or DISCARD ALL, or connect again.".to_owned(),
         };
         match client.resume.is_none() && client.reject_batch(&refusal) {
             true => End::Discard,
@@ -129,6 +136,7 @@ impl Attachment<'_> {
         let session = &self.client.session;
         // A trigger may have changed a custom setting. Its previous value must not come back.
         let may_be_outdated = self.uninspected_since.is_some()
+            && !self.is_movable
             && session.custom_settings.iter().any(|(_, value)| !value.is_empty())
             && lock(&self.client.connector.group.catalog)
                 .as_ref()
@@ -203,7 +211,7 @@ impl Attachment<'_> {
         }
         let client = &mut *self.client;
         client.session.trace.answered(false);
-        client.session.needs_sequences = false;
+        (client.session.needs_sequences, client.session.trace.is_seeded) = (false, false);
         match self.exchange.awaited() {
             _ if is_idle => {}
             Some(0) if self.is_movable && is_whole => {
@@ -226,15 +234,21 @@ impl Attachment<'_> {
     }
 }
 
-/// Whether the input begins with `DISCARD ALL`.
-fn discards_all(input: &[u8]) -> bool {
-    let Ok(Some((tag @ (frontend::QUERY | frontend::PARSE), length))) = frames::head(input) else {
-        return false;
+/// Whether the statement at the start of the input resets all settings, and whether it replaces the role.
+fn resets(input: &[u8]) -> (bool, bool) {
+    let text = match frames::head(input) {
+        Ok(Some((frontend::QUERY, length))) => input.get(HEAD..length),
+        Ok(Some((frontend::PARSE, length))) => {
+            input.get(HEAD..length).map(|body| split_cstring(body).1)
+        }
+        _ => None,
     };
-    let body = input.get(HEAD..length).unwrap_or_default();
-    let text = if tag == frontend::PARSE { crate::sql::split_cstring(body).1 } else { body };
-    let tokens: Vec<_> = Lexer::new(text, false).filter(|token| !token.is(";")).take(3).collect();
-    matches!(&tokens[..], [discard, all] if discard.is("discard") && all.is("all"))
+    let tokens: Vec<_> = Lexer::new(text.unwrap_or_default(), false).take(2).collect();
+    let is = |first, second| matches!(&tokens[..], [a, b] if a.is(first) && b.is(second));
+    (
+        is("discard", "all") || is("reset", "all"),
+        is("discard", "all") || is("reset", "role") || is("set", "role"),
+    )
 }
 
 /// Whether a server is running normally. One that shuts down refuses logins before it terminates its backends.

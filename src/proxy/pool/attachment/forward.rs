@@ -163,9 +163,12 @@ impl Attachment<'_> {
             let replies = released.map_err(|refusal| Event::End(refusal.into()))?;
             self.client.to_client.bytes.extend(replies);
         }
+        // The next batch may have been waiting for these replies to be delivered.
+        let has_backlog = !self.client.to_client.is_empty();
         if ready!(self.client.to_client.flush(&mut self.client.wire.stream, cx)).is_err() {
             self.note_disconnect();
         }
+        self.has_input |= has_backlog;
         if self.client.guard.is_full() {
             return Poll::Pending;
         }
@@ -240,9 +243,14 @@ impl Attachment<'_> {
         buffer: &mut [u8],
         out: &mut Vec<u8>,
     ) -> Poll<Result<(), Event>> {
+        let has_backlog = !self.to_server.is_empty();
         if ready!(self.to_server.flush(&mut self.server.wire.stream, cx)).is_err() {
             // The server's last error is still to be read.
             return Poll::Pending;
+        }
+        if has_backlog {
+            // That may have completed the batch.
+            return Poll::Ready(Ok(()));
         }
         if !std::mem::take(&mut self.has_input) {
             if self.leaves_at.is_some()
@@ -268,11 +276,8 @@ impl Attachment<'_> {
         match next {
             Next::Incomplete => return Ok(false),
             Next::Terminate => return Err(Event::End(Failure::Gone)),
-            Next::Request if !self.is_settled() => {
-                // Only a notification or a notice is in the way. It wakes the task when it has passed.
-                self.has_input = false;
-                return Ok(false);
-            }
+            // Only a notification or a notice is in the way.
+            Next::Request if !self.is_settled() => return Ok(false),
             Next::Request => {}
         }
         if self.phase == Phase::Idle {

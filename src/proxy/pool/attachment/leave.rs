@@ -12,14 +12,16 @@ use crate::pool::exchange::IDLE;
 use crate::pool::server::CLOSE_TIMEOUT;
 use crate::pool::session_state::Mobility;
 use crate::pool::slot::Usage;
-use crate::protocol::frontend;
+use crate::protocol::{backend, frontend};
 use crate::session::over;
 use crate::wire::farewell;
 
 /// How long the client's last error may hold up the cleanup.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(100);
-/// First and longest interval between cancel requests for a backend that is still running.
-const CANCEL_INTERVALS: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
+/// Interval between cancel requests for a backend that is still running.
+const CANCEL_INTERVAL: Duration = Duration::from_secs(2);
+/// The same after one has taken effect. The client may have pipelined more statements.
+const NEXT_CANCEL_DELAY: Duration = Duration::from_millis(50);
 /// How long such a backend counts against the limits.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -84,17 +86,21 @@ impl Attachment<'_> {
             wire.stream.shutdown().await
         };
         let _ = timeout(WRITE_TIMEOUT, close).await;
-        let (mut interval, mut replies) = (CANCEL_INTERVALS.0, Vec::new());
+        let mut replies = Vec::new();
         loop {
             let (may_commit, is_running) =
                 (self.may_commit(), self.exchange.is_running() && !self.is_broken);
             let (client, server) = (&mut *self.client, &mut *self.server);
-            if let Some(key) = server.cancel_key.as_ref().filter(|_| is_running) {
+            if let Some(key) =
+                server.cancel_key.as_ref().filter(|_| is_running && !self.awaits_standbys)
+            {
                 // A commit that waits for standbys is not canceled. Its backend counts until it has finished.
-                let _ = client.guard.cancel(&server.slot.pool.address, key, may_commit).await;
+                self.awaits_standbys =
+                    client.guard.cancel(&server.slot.pool.address, key, may_commit).await.is_err();
             }
-            let deadline = Instant::now() + if is_running { interval } else { CLOSE_TIMEOUT };
-            interval = CANCEL_INTERVALS.1.min(interval * 2);
+            let mut deadline =
+                Instant::now() + if is_running { CANCEL_INTERVAL } else { CLOSE_TIMEOUT };
+
             loop {
                 server.wire.rest.reserve(16 * 1024);
                 match timeout_at(deadline, server.wire.stream.read_buf(&mut server.wire.rest)).await
@@ -106,7 +112,12 @@ impl Attachment<'_> {
                 // The commit guard has to see the outcome of the cancel request.
                 let (states, guard) =
                     ((&mut client.session, &mut server.backend), &mut client.guard);
-                let observer = (&[][..], |tag, body: &[u8]| guard.observe(tag, body));
+                let observer = (&[][..], |tag, body: &[u8]| {
+                    guard.observe(tag, body);
+                    if tag == backend::ERROR_RESPONSE {
+                        deadline = Instant::now() + NEXT_CANCEL_DELAY;
+                    }
+                });
                 let consumed =
                     self.exchange.receive(&server.wire.rest, states, observer, &mut replies);
                 server.wire.rest.drain(..consumed.unwrap_or(server.wire.rest.len()));

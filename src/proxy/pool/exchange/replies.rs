@@ -224,7 +224,7 @@ impl Exchange {
         match tag {
             [b'S', b'E', b'L', ..] | [b'U', b'P', ..] | b"BEGIN" => {}
             b"COMMIT" => self.observed.touched_and_committed |= session.trace.is_touched,
-            [b'I', b'N', ..] => self.observed.insert = true,
+            [b'I', b'N', ..] => (self.observed.insert, session.trace.took_number) = (true, true),
             b"DEALLOCATE ALL" | b"DISCARD ALL" => {
                 let names: Vec<Box<[u8]>> = session.statements.names().map(Into::into).collect();
                 names.iter().for_each(|name| session.statements.set(name, None));
@@ -232,9 +232,10 @@ impl Exchange {
                 backend.internal = Default::default();
                 if tag == b"DISCARD ALL" {
                     (self.observed.reset, session.needs_sequences) = (true, false);
+                    session.trace.names.saw_builtin = true;
                 }
             }
-            b"RESET" => self.observed.reset = true,
+            b"RESET" => (self.observed.reset, session.trace.names.saw_builtin) = (true, true),
             b"LOAD" => session.trace.pinned = Some("it has loaded a library"),
             // These could have put something else under the name of a statement of the proxy.
             b"PREPARE" | b"DO" => {
@@ -259,6 +260,8 @@ impl Exchange {
         if backend.parameters == *session.parameters {
             return;
         }
+        backend.has_mixed_plans |=
+            backend.parameters.affecting_constants(Some(&session.parameters)).next().is_some();
         let mut current = backend.parameters.clone();
         if let Some(name) = self.application_to_restore(session, backend) {
             current.set(APPLICATION_NAME, name);

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::{Exchange, Remainder, Request};
 use crate::frames::{self, Broken, HEAD, WHOLE_MAX, message};
+use crate::pool::internal::NAME_PREFIX;
 use crate::pool::session_state::{BackendState, SessionState};
 use crate::pool::statements::{Loaded, Reference, Source, references, significant};
 use crate::protocol::frontend;
@@ -240,6 +241,11 @@ impl Exchange {
             out.extend(frames::message(frontend::SYNC, b""));
             self.push(Request::InternalSync);
         }
+        if tag == frontend::PARSE && first.starts_with(NAME_PREFIX.as_bytes()) {
+            session.trace.pinned =
+                Some("it has used a statement name that is reserved for the proxy");
+            backend.internal.distrust();
+        }
         if !is_whole && matches!(tag, frontend::QUERY | frontend::PARSE) {
             session.trace.pinned = Some("it has sent a statement that is too long to examine");
         }
@@ -333,7 +339,9 @@ impl Exchange {
                 self.push(Request::Exists);
                 self.push(Request::Unload(Some(name.clone())));
             }
-            let swap = statement.settings_swap(&backend.parameters);
+            // What the current batch has set is not reported before its end.
+            let is_known = !(self.in_batch && session.trace.is_touched);
+            let swap = statement.settings_swap(is_known.then_some(&session.parameters));
             swap.iter().for_each(|[apply, _]| self.push_query(apply, out));
             out.extend(statement.encode_parse(&name));
             out.extend(statement_message(frontend::DESCRIBE, &name));

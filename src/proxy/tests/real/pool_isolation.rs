@@ -64,9 +64,8 @@ async fn what_a_trigger_leaves_stays_with_its_client() {
         for stays in [true, false] {
             let first = Some(pooled.client(&hidden(command)).await).filter(|_| stays);
             let second = enter(pooled.port).await;
-            // A temporary schema outlives its objects, and dblink takes an unknown name for a connection string.
+            // dblink takes an unknown name for a connection string.
             let unify = |answer: String| match answer.as_str() {
-                "42883" | "42704" => "3F000".to_owned(),
                 "2F003" => "08001".to_owned(),
                 _ => answer,
             };
@@ -149,6 +148,8 @@ async fn a_statement_means_what_it_meant_at_its_parse() {
     let (in_utc, in_tokyo) =
         (utc.prepare(epoch).await.expect("it"), tokyo.prepare(epoch).await.expect("it"));
     utc.batch_execute("SET timezone = 'America/New_York'").await.expect("a setting");
+    // The previous client's settings say nothing about its own.
+    pooled.client("SET timezone = UTC").await;
     for _ in 0..2 {
         for (client, statement, seconds) in [(&utc, &in_utc, "0"), (&tokyo, &in_tokyo, "-32400")] {
             assert_eq!(
@@ -157,6 +158,13 @@ async fn a_statement_means_what_it_meant_at_its_parse() {
             );
         }
     }
+
+    // The same for the constants in the plans of functions.
+    let function = format!(
+        "CREATE FUNCTION seconds() RETURNS text LANGUAGE plpgsql AS $$BEGIN RETURN ({epoch}); END$$"
+    );
+    assert_eq!(answer(&tokyo, &format!("{function}; SELECT seconds()")).await, "-32400");
+    assert_eq!(answer(&utc, "SELECT seconds()").await, "18000");
 
     let (old, insert) = (enter(pooled.port).await, "INSERT INTO m VALUES ($1)");
     let (before, all) =
@@ -177,6 +185,19 @@ async fn a_statement_means_what_it_meant_at_its_parse() {
     drop(all);
     assert_eq!(answer(&old, listed).await, "{date}");
     assert_eq!(answer(&enter(pooled.port).await, listed).await, "");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_cannot_replace_the_statements_of_the_reset() {
+    let pooled = Pooled::start("", |_| {}).await;
+    pooled.interpose().await;
+    let mut client = sessions::Bare::enter(pooled.port).await;
+    assert_eq!(client.ask(&[(b'Q', b"SET work_mem = '3MB'\0")]).await, "");
+    let (close, parse) =
+        ((b'C', &b"Squorate_proxy_3\0"[..]), (b'P', &b"quorate_proxy_3\0SELECT\0\0\0"[..]));
+    assert_eq!(client.ask(&[close, parse, sessions::SYNC]).await, "");
+    drop(client);
+    assert_eq!(answer(&enter(pooled.port).await, "SHOW work_mem").await, "4MB");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -219,12 +240,17 @@ async fn a_failure_of_the_proxys_statements_does_not_end_the_session() {
     })
     .await;
 
+    pooled.administer("BEGIN; LOCK pg_catalog.pg_policy").await;
+    let client = pooled.client("DO 'BEGIN END'").await;
+    assert_eq!(answer(&client, "SELECT 1").await, "1", "its inspection waits for the lock");
+    pooled.administer("COMMIT").await;
+
     // No connection can be given this role any more. The statement must not run as the user instead.
     let client = pooled.client("SET ROLE reader").await;
     pooled.interpose().await;
     pooled.administer("REVOKE reader FROM app").await;
     assert_eq!(answer(&client, "SELECT current_user").await, "55000");
-    assert_eq!(answer(&client, "DISCARD ALL").await, "");
+    assert_eq!(answer(&client, "RESET ROLE").await, "");
     assert_eq!(answer(&client, "SELECT current_user").await, "app");
 }
 

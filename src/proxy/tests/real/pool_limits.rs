@@ -130,3 +130,22 @@ async fn idle_clients_are_disconnected() {
         assert_eq!(client.outcome().await, code);
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pipeline_continues_behind_a_reply_that_the_client_reads_late() {
+    let pooled = Pooled::start("", |_| {}).await;
+    let mut client = sessions::Bare::enter(pooled.port).await;
+    // After a second the session is due for an inspection, and the proxy stops at each batch boundary.
+    assert_eq!(client.ask(&[(b'Q', b"BEGIN; SELECT pg_sleep(1.1)\0")]).await, "");
+    client.say(&[(b'Q', &b"SELECT repeat('x', 30000)\0"[..]); 1000]).await;
+    let count = "SELECT max(query_start)::text FROM pg_stat_activity WHERE usename = 'app'";
+    let mut latest = String::new();
+    until("the socket is full", async || {
+        let started = ask(&pooled.admin, count).await;
+        std::mem::replace(&mut latest, started.clone()) == started
+    })
+    .await;
+    for _ in 0..1000 {
+        assert_eq!(client.outcome().await, "");
+    }
+}

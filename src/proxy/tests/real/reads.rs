@@ -171,6 +171,11 @@ async fn what_only_the_primary_knows_is_answered_by_the_primary() {
             "DELETE FROM t WHERE false",
             "",
         ),
+        (
+            &["PREPARE p AS SELECT 'today'::date", "SELECT setseed(0)", "TABLE t"],
+            "DELETE FROM t WHERE false",
+            "",
+        ),
         (&["BEGIN /* not read only */", "SELECT 1"], "DELETE FROM t WHERE false", ""),
         (
             &["SET default_transaction_isolation = serializable", "SET work_mem = '3MB'"],
