@@ -6,6 +6,7 @@ use clap::{Args, Subcommand};
 
 use super::confirm::Consent;
 use super::failure::{Failure, REFUSED, UNKNOWN};
+use super::proxy_tables::counted;
 use super::table::Screen;
 use super::{Context, output, proxy_tables};
 use crate::client::Connection;
@@ -204,7 +205,9 @@ pub(super) async fn run(mut context: Context, args: &ProxyArgs) -> Result<(), Fa
 fn problems(command: &v1::ProxyCommand, results: &[v1::ProxyResult]) -> Vec<(u8, String)> {
     let (action, database) = (command.action(), &command.database);
     let mut problems = Vec::new();
-    for result in results {
+    // A client is on one proxy, so once it is found the others do not matter.
+    let is_found = !command.client_id.is_empty() && results.iter().any(|r| r.matched > 0);
+    for result in results.iter().filter(|result| !is_found || result.matched > 0) {
         let mut add = |code: u8, what: &str, hint: &str| {
             let level = if code == 0 { "warning" } else { "error" };
             let (name, pid) = (&result.proxy, result.process);
@@ -230,25 +233,28 @@ fn problems(command: &v1::ProxyCommand, results: &[v1::ProxyResult]) -> Vec<(u8,
             }
             (_, ProxyAction::Pause) if result.remaining > 0 => add(
                 UNKNOWN,
-                &format!("is paused, but {} connections are still open", result.remaining),
+                &format!(
+                    "is paused, but still has {}",
+                    counted(result.remaining, "open connection")
+                ),
                 "repeat the command to wait longer, or use `hactl proxy kill` or `hactl proxy resume`",
             ),
             (_, ProxyAction::Kill) if result.remaining > 0 => add(
                 UNKNOWN,
-                &format!("has {} terminated clients that are still connected", result.remaining),
+                &format!("is still disconnecting {}", counted(result.remaining, "client")),
                 "check `hactl proxy clients`",
             ),
             (_, ProxyAction::ListPools | ProxyAction::ListClients | ProxyAction::ListServers)
                 if rows < result.matched as usize =>
             {
-                let what = format!("has {} rows, of which {rows} are shown", result.matched);
+                let what = format!("returned only {rows} of {} rows", result.matched);
                 add(0, &what, "raise --limit, or filter with --proxy, --user or --database");
             }
             _ => {}
         }
         if result.unpooled_clients > 0 {
             let what =
-                format!("cannot pause {} clients that are not pooled", result.unpooled_clients);
+                format!("cannot pause {}", counted(result.unpooled_clients, "unpooled client"));
             add(
                 0,
                 &what,
@@ -257,7 +263,7 @@ fn problems(command: &v1::ProxyCommand, results: &[v1::ProxyResult]) -> Vec<(u8,
         }
     }
     let id = &command.client_id;
-    if !id.is_empty() && problems.is_empty() && results.iter().all(|result| result.matched == 0) {
+    if !id.is_empty() && problems.is_empty() && !is_found {
         let message = format!("error: there is no client {id}\n  hint: see `hactl proxy clients`");
         problems.push((REFUSED, message));
     }

@@ -96,7 +96,7 @@ fn summary(command: &v1::ProxyCommand, result: &v1::ProxyResult) -> Option<Strin
     })
 }
 
-fn counted(count: u32, noun: &str) -> String {
+pub(super) fn counted(count: u32, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 

@@ -11,7 +11,7 @@ use crate::pb::v1;
 const REASON_CHARS_MAX: usize = 200;
 /// The pool gives no reason for state that pins a connection and still moves to the next primary.
 const PINNED_BUT_MOVABLE: &str =
-    "it uses LISTEN, sequence values, setseed, or a prepared statement that cannot be prepared again";
+    "it depends on LISTEN, a sequence value, setseed, or the time of a Parse";
 
 pub(super) fn count(n: usize) -> u32 {
     u32::try_from(n).unwrap_or(u32::MAX)
