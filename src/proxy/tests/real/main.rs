@@ -3,6 +3,7 @@
 // Tests of real processes wait in real time.
 #![allow(clippy::disallowed_methods)]
 
+mod admin;
 mod commits;
 mod drivers;
 mod encrypted;
