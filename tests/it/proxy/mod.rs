@@ -77,7 +77,7 @@ async fn clients_follow_the_primary() {
     open.must("BEGIN; SELECT 1").await;
     let named = || async {
         let said = cluster.hactl(&["switchover", "--dry-run"]).await.stdout;
-        let all = ["1 session ends", "relation mine", "oldest transaction", "user app (test)"];
+        let all = ["1 session ends", "table mine", "oldest transaction", "user app (test)"];
         all.iter().all(|text| said.contains(text)).then_some(())
     };
     until("a dry run names the session and the transaction", SOON, named).await;
