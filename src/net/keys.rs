@@ -40,6 +40,10 @@ pub(super) const H2: &[u8] = b"h2";
 /// certificate of each has this name, and one of its own: see [`host_of`].
 pub(super) const ANY_NODE: &str = "node.quorate.internal";
 
+/// Part of the first line of a server's certificate file. Change it with the extensions, so that stored certificates
+/// are issued again.
+const PROFILE: &str = "profile 2";
+
 /// The name of a node as that of a host. A host's name ends with a letter or a digit, and a node's may
 /// not.
 fn host_of(node: &str) -> String {
@@ -168,7 +172,7 @@ impl Keys {
             own.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
             let own = own.signed_by(&key, &authority.issuer)?.pem();
             let bridge = self.bridge().unwrap_or_default();
-            let made_for = format!("For {} by {:016x}", names.join(" "), authority.id);
+            let made_for = format!("For {} by {:016x}, {PROFILE}", names.join(" "), authority.id);
             Ok((format!("{made_for}\n{own}{bridge}"), key.serialize_pem()))
         };
         make().map_err(|source| Error::Keys { source })
@@ -187,7 +191,9 @@ fn make(
     let authorities = authorities.collect::<Result<Vec<_>, _>>()?;
     let bridge = match (authorities.as_slice(), bridge) {
         ([wanted, .., former], _) => {
-            let signed = wanted.params.signed_by(wanted.issuer.key(), &former.issuer)?;
+            let mut params = wanted.params.clone();
+            params.use_authority_key_identifier_extension = true;
+            let signed = params.signed_by(wanted.issuer.key(), &former.issuer)?;
             Some(signed.pem())
         }
         (_, kept) => kept.map(str::to_owned),
@@ -252,6 +258,8 @@ impl Authority {
         // Between it and a node may stand the authority of the next secret.
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::DigitalSignature];
+        // A self-signed certificate needs none.
+        params.use_authority_key_identifier_extension = false;
         let certificate = params.self_signed(&key)?;
         let mut roots = RootCertStore::empty();
         roots.add(certificate.der().clone())?;
@@ -330,6 +338,8 @@ fn named(name: &str, hosts: &[String]) -> Result<CertificateParams, rcgen::Error
     let mut params = CertificateParams::new(hosts)?;
     params.distinguished_name.push(DnType::OrganizationName, "Quorate");
     params.distinguished_name.push(DnType::CommonName, name);
+    // RFC 5280, section 4.2.1.1, which strict verifiers enforce.
+    params.use_authority_key_identifier_extension = true;
     params.not_before = rcgen::date_time_ymd(2000, 1, 1);
     params.not_after = rcgen::date_time_ymd(9999, 12, 31);
     Ok(params)
@@ -440,4 +450,34 @@ pub(super) fn stranger(error: &rustls::Error) -> Option<&'static str> {
         CertificateError::BadSignature => "the secret of the control plane does not match",
         _ => "its certificate is none of this control plane",
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use super::*;
+
+    const OLD: Seed = Seed { id: 1, key: [1; 32] };
+    const NEW: Seed = Seed { id: 2, key: [2; 32] };
+
+    /// Verifies the chain of a server as clients do that enforce RFC 5280.
+    fn verify_strictly(server: &Keys, authority: &str) {
+        let (chain, _) = server.certificate_for(&["db.example.org".to_owned()]).unwrap();
+        let script = r#"printf %s "$CHAIN" | openssl verify -x509_strict -purpose sslserver \
+                        -CAfile <(printf %s "$AUTHORITY") -untrusted <(printf %s "$CHAIN")"#;
+        let mut openssl = Command::new("bash");
+        let output = openssl.args(["-c", script]).env("CHAIN", chain).env("AUTHORITY", authority);
+        let output = output.output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+    }
+
+    #[test]
+    fn strict_verifiers_accept_the_certificates_of_servers() {
+        let keys = |seeds: &[Seed]| Keys::new("plane", "n1", seeds, None).unwrap();
+        verify_strictly(&keys(&[OLD]), &keys(&[OLD]).authority());
+        // While the secret changes, clients know either authority.
+        verify_strictly(&keys(&[NEW, OLD]), &keys(&[OLD]).authority());
+        verify_strictly(&keys(&[NEW, OLD]), &keys(&[NEW]).authority());
+    }
 }
