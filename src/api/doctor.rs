@@ -18,6 +18,7 @@ use crate::view::{ClusterView, Controller, View};
 pub(super) fn diagnose(
     view: Arc<View>,
     state: &ControlState,
+    proxies: &[v1::Proxy],
     only: Option<&ClusterName>,
 ) -> Result<v1::DiagnoseResponse, Error> {
     let clusters: Vec<(&ClusterName, &ClusterState)> = match only {
@@ -31,6 +32,10 @@ pub(super) fn diagnose(
     for (name, state) in &clusters {
         let patient = examined.patient(name, state);
         findings.extend(doctor::cluster(&patient).iter().map(|d| diagnosis(name.as_str(), d)));
+        let serves = |proxy: &&v1::Proxy| proxy.clusters.iter().any(|c| c.cluster == name.as_str());
+        let names: Vec<&str> = proxies.iter().filter(serves).map(|p| p.name.as_str()).collect();
+        findings
+            .extend(doctor::proxies(&patient, &names).iter().map(|d| diagnosis(name.as_str(), d)));
         awaited.extend(patient.present().awaited());
         elected = elected.max(patient.present().watched());
     }

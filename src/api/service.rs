@@ -95,7 +95,9 @@ impl Api {
     ) -> Result<v1::DiagnoseResponse, Error> {
         let cluster = request::cluster_or_all(&request.cluster)?;
         let state = self.operations.confirmed().await?;
-        doctor::diagnose(self.source.view(), &state, cluster.as_ref())
+        let view = self.source.view();
+        let proxies = self.source.proxies().heard(view.now);
+        doctor::diagnose(view, &state, &proxies, cluster.as_ref())
     }
 
     fn connection(

@@ -11,6 +11,7 @@
 //!   failsafe  what a primary without controllers rests on
 //!   long      what must not last
 //!   member    each of its members
+//!   proxy     access rules that a proxy makes unsafe
 //!   alarm     what to do about each alarm
 //!   remedy    what to do about what PostgreSQL said
 //! ```
@@ -22,6 +23,7 @@ mod failsafe;
 mod group;
 mod long;
 mod member;
+mod proxy;
 mod remedy;
 
 use std::fmt;
@@ -33,6 +35,7 @@ use super::state::ClusterState;
 use super::types::{BootTime, ClusterName, MemberName, WallMillis};
 
 pub use group::{Voter, group};
+pub use proxy::proxies;
 pub use remedy::remedy;
 
 /// How the problem of a member begins whose node's configuration is not the one agreed on.
@@ -175,6 +178,7 @@ pub const NAMES: &[&str] = &[
     "cluster.failsafe",
     "cluster.backups",
     "cluster.backup-key",
+    "cluster.proxy-trust",
     "member.reports",
     "member.leads",
     "member.specification",

@@ -8,6 +8,7 @@ use super::backup::Coverage;
 use super::command::Change;
 use super::doctor::{
     CONFIGURATION_DIFFERS, Diagnosis, NAMES, Patient, Severity, Voter, cluster as examine, group,
+    proxies,
 };
 use super::event::EventKind;
 use super::fixture_test::{Bench, WALL, any, at_ms, cluster, m, primary, report, standby};
@@ -67,6 +68,10 @@ impl Case {
     }
 
     fn all(&self) -> Vec<Diagnosis> {
+        self.examined(examine)
+    }
+
+    fn examined(&self, examine: impl Fn(&Patient<'_>) -> Vec<Diagnosis>) -> Vec<Diagnosis> {
         let name = cluster();
         let (state, observations) = (&self.state, &self.observations);
         let now = at_ms(NOW_MS);
@@ -93,6 +98,49 @@ impl Case {
 #[test]
 fn a_well_cluster_has_no_finding() {
     assert_eq!(Case::well().all(), []);
+}
+
+#[test]
+fn rules_without_a_password_that_match_a_proxy() {
+    let mut case = Case::well();
+    let member = case.state.members.get_mut(&m("a")).unwrap();
+    member.address = "10.0.0.1:5432".into();
+    let node = member.node.to_string();
+    let mut found = |rules: &str, proxy: &str| {
+        case.state.spec.hba = rules.split(';').map(str::to_owned).collect();
+        let found = case.examined(|p| proxies(p, &[proxy]));
+        assert!(found.iter().all(|d| NAMES.contains(&d.check) && !d.what.contains("secret")));
+        found.into_iter().map(|d| d.what).collect::<String>()
+    };
+    for rules in [
+        "host all all 10.0.0.0/8 trust # secret",
+        "hostssl app web 10.0.0.0 255.255.255.0 ident map=secret",
+        "host all all samehost trust",
+        "host all all 0.0.0.0/0 trust",
+        "host all web all md5;host all all all trust",
+        "host all all all md5;host replication all all trust",
+    ] {
+        assert!(found(rules, &node).contains(&format!("matches the proxy on {node},")), "{rules}");
+    }
+    for rules in [
+        "host all all 10.0.0.0/8 scram-sha-256",
+        "local all all trust",
+        "host all all 127.0.0.1/32 trust",
+        "host all all localhost trust",
+        "host all all 10.0.0.2/31 trust",
+        "host all all ::/0 trust",
+        "host all all 10.0.0.1/32 md5;host all all 10.0.0.0/8 trust",
+    ] {
+        assert_eq!(found(rules, &node), "", "{rules}");
+    }
+    // The leader does not know the address of an application host.
+    let what = found("local all all peer;host all all 10.1.0.0/16 trust", "web1");
+    assert!(
+        what.starts_with("hba rule 2 (host all all 10.1.0.0/16 trust) may match the proxy on web1")
+    );
+    assert_eq!(found("host all all 127.0.0.0/8 trust;host all all samehost trust", "web1"), "");
+    case.state.spec.hba = vec!["host all all all trust".into()];
+    assert_eq!(case.examined(|p| proxies(p, &[])), []);
 }
 
 #[test]
