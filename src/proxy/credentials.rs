@@ -31,30 +31,40 @@ pub(crate) struct RoleId {
 #[derive(Debug, Default)]
 pub(crate) struct CredentialRegistry(Mutex<BTreeMap<RoleId, Weak<RoleCredentials>>>);
 
+/// What a password was checked against.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum CheckedBy {
+    /// Another server, which may be ahead of the local member. Such keys are not lent to other sessions: a client
+    /// could prove the old password against the lagging member and then be logged in with the new one.
+    Server,
+    LocalMember,
+}
+
 /// What the sessions of one role share.
 #[derive(Debug)]
 pub(crate) struct RoleCredentials {
     id: RoleId,
     /// The newest last. They do not refer back to this value.
-    proved: Mutex<Vec<Keys>>,
+    proved: Mutex<Vec<(Keys, CheckedBy)>>,
     is_outdated: AtomicBool,
     sessions: Mutex<Vec<Weak<Control>>>,
 }
 
 impl CredentialRegistry {
     /// Records keys that a client has proved for a role, and links them to that role's other keys.
-    pub(crate) fn register(&self, id: &RoleId, mut keys: Keys) -> Keys {
+    pub(crate) fn register(&self, id: &RoleId, mut keys: Keys, mut by: CheckedBy) -> Keys {
         let role = self.entry(id);
         keys.role = None;
         let mut proved = lock(&role.proved);
-        let is_new = !proved.contains(&keys);
-        proved.retain(|known| *known != keys);
+        let known = proved.iter().position(|(known, _)| *known == keys);
+        let before = known.map(|index| proved.remove(index).1);
+        by = by.max(before.unwrap_or(by));
         if proved.len() == PASSWORDS_MAX {
             proved.remove(0);
         }
-        proved.push(keys.clone());
+        proved.push((keys.clone(), by));
         drop(proved);
-        if is_new {
+        if before != Some(by) {
             role.set_outdated(false);
         }
         keys.role = Some(role);
@@ -95,8 +105,12 @@ impl CredentialRegistry {
             let Some(stored) = member.of_roles(&oids).await else { continue };
             for role in roles {
                 let verifier = stored.get(&role.id);
-                let fits = |keys: &Keys| verifier.is_some_and(|verifier| verifier.accepts(keys));
-                let is_current = lock(&role.proved).iter().any(fits);
+                let mut is_current = false;
+                for (keys, by) in lock(&role.proved).iter_mut() {
+                    if verifier.is_some_and(|verifier| verifier.accepts(keys)) {
+                        (*by, is_current) = (CheckedBy::LocalMember, true);
+                    }
+                }
                 role.set_outdated(!is_current);
             }
         }
@@ -146,10 +160,42 @@ impl Keys {
     /// The role's newest keys for the salt that a server has sent, or else these.
     pub(crate) fn newest_for(&self, challenge: &ServerFirst) -> Self {
         let Some(role) = &self.role else { return self.clone() };
-        let found = lock(&role.proved).iter().rev().find(|keys| keys.fit(challenge)).cloned();
+        let fits =
+            |(keys, by): &&(Keys, CheckedBy)| *by == CheckedBy::LocalMember && keys.fit(challenge);
+        let found = lock(&role.proved).iter().rev().find(fits).map(|(keys, _)| keys.clone());
         if found.is_none() && !self.fit(challenge) {
             role.set_outdated(true);
         }
         found.unwrap_or_else(|| self.clone())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::scram::Guest;
+
+    /// The keys of a password, and the challenge of a server that has it.
+    fn password(salt: &str) -> (Keys, ServerFirst) {
+        let (guest, first) = Guest::knock(None).unwrap();
+        let nonce = first.split_once("r=").unwrap().1;
+        let challenge = guest.hear(&format!("r={nonce}x,s={salt},i=1")).unwrap();
+        (Keys::of_password(b"secret", &challenge).unwrap(), challenge)
+    }
+
+    #[test]
+    fn keys_are_lent_within_one_role_once_the_local_member_knows_them() {
+        let registry = CredentialRegistry::default();
+        let role = |oid| RoleId { oid, name: "app".to_owned() };
+        let ((old, before), (new, after)) = (password("AAAA"), password("BBBB"));
+        let session = registry.register(&role(1), old.clone(), CheckedBy::LocalMember);
+        let _namesake = registry.register(&role(2), new.clone(), CheckedBy::LocalMember);
+        assert!(session.newest_for(&after) == old && session.are_outdated());
+        let ahead = registry.register(&role(1), new.clone(), CheckedBy::Server);
+        assert!(ahead.newest_for(&after) == new && session.newest_for(&after) == old);
+        registry.register(&role(1), new.clone(), CheckedBy::LocalMember);
+        assert!(session.newest_for(&after) == new && !session.are_outdated());
+        // A lagging standby still has the old password.
+        assert!(ahead.newest_for(&before) == old);
     }
 }

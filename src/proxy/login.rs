@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 
-use crate::credentials::{CredentialRegistry, RoleId};
+use crate::credentials::{CheckedBy, CredentialRegistry, RoleId};
 use crate::frames::{HEAD, message};
 use crate::hba::{Admission, Authenticator, Challenge};
 use crate::opening::{Key, Replication, Start};
@@ -149,8 +149,8 @@ pub(crate) async fn enter(
     if let Some(keys) = entered.keys.take_if(|keys| keys.role.is_none()) {
         let id = RoleId { oid: role_oid(&mut entered.server).await?, name: start.user.clone() };
         let unshared = CredentialRegistry::default();
-        entered.keys =
-            Some(verifiers.map_or(&unshared, Verifiers::credentials).register(&id, keys));
+        let registry = verifiers.map_or(&unshared, Verifiers::credentials);
+        entered.keys = Some(registry.register(&id, keys, CheckedBy::Server));
     }
     Ok(entered)
 }

@@ -11,7 +11,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use sha2::{Digest as _, Sha256};
 
-use crate::credentials::{CredentialRegistry, RoleCredentials, RoleId};
+use crate::credentials::{CheckedBy, CredentialRegistry, RoleCredentials, RoleId};
 
 /// The name of the method, as PostgreSQL offers it.
 pub(crate) const NAME: &str = "SCRAM-SHA-256";
@@ -248,7 +248,7 @@ impl Door {
         let answer = format!("v={}", BASE64.encode(sign(&server_key, &[said.as_bytes()])));
         let keys = Keys { client_key, server_key, iterations, salt: salt.into(), role: None };
         Ok(match role {
-            Some((id, registry)) => (answer, registry.register(&id, keys)),
+            Some((id, registry)) => (answer, registry.register(&id, keys, CheckedBy::LocalMember)),
             None => (answer, keys),
         })
     }

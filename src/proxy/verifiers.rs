@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixStream;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, info, warn};
 
 use crate::credentials::{CredentialRegistry, RoleId};
@@ -245,15 +245,19 @@ struct Connection {
 impl Connection {
     async fn run(mut self, mut queue: mpsc::Receiver<Request>) {
         while let Some(Request { sql, reply }) = queue.recv().await {
-            if self.is_hung {
-                // No login waits for a member that hangs. Dropping a request fails it.
-                drop(reply);
-                tokio::select! {
-                    _ = self.answer("") => {}
-                    () = async { while queue.recv().await.is_some() {} } => {}
-                }
-            } else if !reply.is_closed() {
+            if !reply.is_closed() {
                 let _ = reply.send(self.answer(&sql).await);
+            }
+            // No login waits for a member that hangs: requests are dropped, and so fail, until it answers a probe.
+            while self.is_hung {
+                let probe = async {
+                    sleep(RETRY_BACKOFF).await;
+                    self.answer("").await
+                };
+                tokio::select! {
+                    _ = probe => {}
+                    () = async { while queue.recv().await.is_some() {} } => return,
+                }
             }
         }
     }
