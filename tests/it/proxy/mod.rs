@@ -171,6 +171,35 @@ async fn a_switchover_waits_for_a_slow_transaction() {
     assert_eq!(answer.code, 0, "{answer:?}");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn refused_logins_are_logged_and_a_trusted_proxy_is_reported() {
+    let cluster = start("refused_logins_are_logged").await;
+    let node = cluster.standbys().await[0];
+    let rules = "hba=[\"host all guest 127.0.0.0/8 trust\", \"host template1 all all reject\", \
+                 \"host all all all scram-sha-256\"]";
+    let answer = cluster.hactl(&["config", "set", rules, "--yes"]).await;
+    assert_eq!(answer.code, 0, "{answer:?}");
+    let reported = || async {
+        let said = cluster.hactl(&["doctor", "-o", "json"]).await.stdout;
+        (said.contains("cluster.proxy-trust") && said.contains("hba rule 1")).then_some(())
+    };
+    until("the doctor reports the rule", HEAL, reported).await;
+
+    let mut config = application(&[port(node, RW)], false);
+    config.dbname("template1");
+    let refused = || async {
+        let result = Conn::open(&config).await;
+        let log = node.daemon_log();
+        let line = log.lines().find(|line| line.contains("pg_hba.conf rejects connection"));
+        line.filter(|_| result.is_err()).map(str::to_owned)
+    };
+    let line = until("the proxy logs the refusal", HEAL, refused).await;
+    // The pattern for fail2ban in docs/access.md relies on this.
+    let (before, after) = line.split_once('=').expect("fields");
+    assert!(before.ends_with("login refused: client"), "{line}");
+    assert!(after.starts_with("127.0.0.1 sqlstate=28000 cluster="), "{line}");
+}
+
 /// The proxies hear nothing any more, and the primary goes on by its peers.
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_are_served_without_any_controller() {

@@ -1,13 +1,14 @@
 //! Logins through the proxy, compared with direct logins to PostgreSQL.
 
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use postgres_protocol::authentication::md5_hash;
 use postgres_protocol::authentication::sasl::{ChannelBinding, ScramSha256};
 use quorate_proxy::{Cluster, Encryption, Network, Settings};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use tokio::net::{TcpSocket, TcpStream};
+use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 use tokio_postgres::Client;
 
 use crate::encrypted::{ASKS, Own};
@@ -354,6 +355,14 @@ async fn rules_change_when_postgresql_reloads_them() {
     fixture.set_rules(PROXY).await;
     agree(&other, false).await;
     assert_eq!(other.result(lax.way.rw).await, Ok(()));
+    // The proxy replaces a dead connection to its member at once, whatever settings the superuser has.
+    let disturb = "ALTER ROLE postgres SET search_path = none; ALTER ROLE postgres SET role = app; \
+                   SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'hanode proxy'";
+    fixture.admin.batch_execute(disturb).await.expect("the changes");
+    fixture.set_rules("host all all all scram-sha-256").await;
+    agree(&other, true).await;
+    fixture.set_rules(PROXY).await;
+    agree(&other, false).await;
     // PostgreSQL keeps its rules if the new file has an error.
     fixture.set_rules("host all all all scram-sha-256\nhost all all all nonsense").await;
     agree(&other, false).await;
@@ -391,7 +400,7 @@ async fn no_client_authenticates_more_weakly_than_its_rule_demands() {
                  host all old 127.0.0.3/32 md5\n\
                  host all all 127.0.0.3/32 trust\n\
                  hostssl all all 127.0.0.4/32 scram-sha-256 clientcert=verify-full\n\
-                 host all all 127.0.0.5/32 pam\n\
+                 host all all 127.0.0.5/32 radius radiusservers=127.0.0.1 radiussecrets=unused\n\
                  host all all 127.0.0.6/32 ident\n\
                  host all all all scram-sha-256";
     fixture.set_rules(rules).await;
@@ -405,7 +414,7 @@ async fn no_client_authenticates_more_weakly_than_its_rule_demands() {
         assert!(seen.result.is_ok() && seen.was_asked_for_password());
         let tls = Some(&fixture.certificate);
         Login { host: 4, tls, ..LOGIN }.is_refused(port, "client certificate").await;
-        Login { host: 5, ..LOGIN }.is_refused(port, "\"pam\"").await;
+        Login { host: 5, ..LOGIN }.is_refused(port, "\"radius\"").await;
         Login { host: 6, ..LOGIN }.is_refused(port, "\"ident\"").await;
         Login { host: 2, user: "old", ..LOGIN }.is_refused(port, "\"scram-sha-256\"").await;
         assert_eq!(Login { host: 3, user: "old", ..LOGIN }.result(port).await, Ok(()));
@@ -418,6 +427,29 @@ async fn no_client_authenticates_more_weakly_than_its_rule_demands() {
     let host = fixture.proxy(Some(rules), behind_balancer);
     for port in host.all {
         balanced(REMOTE).is_refused(port, "cannot verify").await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_external_method_is_used_if_the_server_applies_the_same() {
+    let fixture = Fixture::new("").await;
+    let service = UdpSocket::bind("127.0.0.1:0").await.expect("a socket");
+    let port = service.local_addr().expect("an address").port();
+    let radius = format!("radius radiusservers=127.0.0.1 radiusports={port} radiussecrets");
+    fixture
+        .set_rules(&format!(
+            "host all all 127.0.0.1/32 {radius}=a\nhost all all 127.0.0.2/32 {radius}=a\n\
+             host all all 127.0.0.3/32 {radius}=b\nhost all all 127.0.0.4/32 password"
+        ))
+        .await;
+    let node = fixture.node(|_| {});
+    Login { host: 3, ..LOGIN }.is_refused(node.way.rw, "\"radius\"").await;
+    Login { host: 4, ..LOGIN }.is_refused(node.way.rw, "\"password\"").await;
+    let (login, mut request) = (Login { host: 2, ..LOGIN }, [0; 1024]);
+    tokio::select! {
+        biased;
+        received = service.recv(&mut request) => assert!(received.expect("a RADIUS request") > 0),
+        result = login.result(node.way.rw) => panic!("the service was not asked: {result:?}"),
     }
 }
 
@@ -577,6 +609,95 @@ async fn a_password_need_not_be_utf8() {
 #[tokio::test(flavor = "multi_thread")]
 async fn terminate_instead_of_a_startup_message_closes_silently() {
     assert_eq!(raw(Way::with(|_| {}).rw, b"X\0\0\0\x04").await, b"");
+}
+
+/// The messages of all warnings in this process.
+static WARNINGS: Mutex<Vec<String>> = Mutex::new(Vec::new());
+
+struct WarningRecorder;
+
+impl tracing::Subscriber for WarningRecorder {
+    fn enabled(&self, metadata: &tracing::Metadata<'_>) -> bool {
+        metadata.is_event() && *metadata.level() == tracing::Level::WARN
+    }
+
+    fn event(&self, event: &tracing::Event<'_>) {
+        event.record(&mut |_: &tracing::field::Field, value: &dyn std::fmt::Debug| {
+            WARNINGS.lock().expect("the warnings").push(format!("{value:?}"));
+        });
+    }
+
+    fn new_span(&self, _: &tracing::span::Attributes<'_>) -> tracing::Id {
+        tracing::Id::from_u64(1)
+    }
+
+    fn record(&self, _: &tracing::Id, _: &tracing::span::Record<'_>) {}
+    fn record_follows_from(&self, _: &tracing::Id, _: &tracing::Id) {}
+    fn enter(&self, _: &tracing::Id) {}
+    fn exit(&self, _: &tracing::Id) {}
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn refused_logins_are_logged_with_the_address_of_the_client() {
+    tracing::subscriber::set_global_default(WarningRecorder).expect("the only subscriber");
+    let fixture = Fixture::new("").await;
+    fixture.set_rules("host all app all scram-sha-256").await;
+    let node = fixture.node(behind_balancer);
+    let header = REMOTE.replace("10.1.2.3", "10.7.7.7");
+    let client = balanced(&header);
+    assert_eq!(client.result(node.way.rw).await, Ok(()));
+    let mut expected = Vec::new();
+    for (port, name) in node.all.into_iter().zip(["rw", "ro", "pool", "auto"]) {
+        assert!(Login { password: b"wrong", ..client }.result(port).await.is_err());
+        expected.push(format!(
+            r#"28P01 cluster=main port={name} user="app" database="postgres" reason="password authentication failed for user \"app\"""#
+        ));
+    }
+    assert!(Login { database: "none", ..client }.result(node.way.rw).await.is_err());
+    expected.push(r#"3D000 cluster=main port=rw user="app" database="none" reason="#.to_owned());
+    assert!(Login { user: "x\nclient=10.0.0.1", ..client }.result(node.way.rw).await.is_err());
+    expected.push(r#"28000 cluster=main port=rw user="x\nclient\x3d10.0.0.1" "#.to_owned());
+    let warnings = WARNINGS.lock().expect("the warnings").clone();
+    let prefix = "login refused: client=10.7.7.7 sqlstate=";
+    let lines: Vec<&str> = warnings.iter().filter_map(|line| line.strip_prefix(prefix)).collect();
+    assert_eq!(lines.len(), expected.len(), "{lines:#?}");
+    for (line, expected) in lines.iter().zip(&expected) {
+        assert!(line.starts_with(expected) && !line.contains(['\n']), "{line}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sessions_are_reported_while_their_credentials_are_outdated() {
+    let fixture = Fixture::new("CREATE ROLE anna LOGIN $PW").await;
+    let way = fixture.node(|_| {}).way;
+    let _sessions = (enter(way.rw).await, enter_with(way.rw, "anna", PASSWORD).await);
+    let reported = || {
+        let sessions = way.proxy.ledger().accounts().remove(0).sessions.into_iter();
+        sessions.filter(|told| told.bound.is_some()).map(|told| told.who.user).collect::<Vec<_>>()
+    };
+    assert!(reported().is_empty());
+    let changes = "ALTER ROLE app PASSWORD 'new'; ALTER ROLE anna VALID UNTIL '2001-01-01'";
+    fixture.admin.batch_execute(changes).await.expect("the changes");
+    until("both are reported", async || reported().len() == 2).await;
+    let _newer = enter_with(way.rw, USER, "new").await;
+    until("the new login renews the keys", async || reported() == ["anna"]).await;
+    fixture.admin.batch_execute("ALTER ROLE anna VALID UNTIL 'infinity'").await.expect("a change");
+    until("the password is valid again", async || reported().is_empty()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn clients_are_served_while_the_local_member_hangs() {
+    let fixture = Fixture::new("").await;
+    let directory = tempfile::tempdir().expect("a directory");
+    let socket = directory.path().join("socket");
+    let _never_accepts = tokio::net::UnixListener::bind(&socket).expect("a socket");
+    let source = quorate_proxy::Source { socket, ..fixture.postgres.source() };
+    let rules = "host all all 127.0.0.1/32 scram-sha-256";
+    let node = fixture.proxy(Some(rules), |s| s.clusters[0].verifiers = Some(source));
+    for port in node.all {
+        assert_eq!(LOGIN.result(port).await, Ok(()));
+        Login { host: 2, ..LOGIN }.is_refused(port, "no pg_hba.conf entry").await;
+    }
 }
 
 async fn enter_with(port: SocketAddr, user: &str, password: &str) -> Client {
