@@ -17,6 +17,7 @@ use tracing::debug;
 use crate::account::count;
 use crate::frames::HEAD;
 use crate::login::{self, Failure, Role};
+use crate::opening::Start;
 use crate::place::Now;
 use crate::protocol::backend;
 use crate::refusal::{Refusal, field};
@@ -72,7 +73,7 @@ pub(crate) async fn go_on(mut session: Session, port: &Port, is_over: bool) -> O
         let is_terminated = async {
             match &session.baggage {
                 Some(baggage) if said == "57P01" => {
-                    accepts_logins(port, &session.at.address, baggage).await
+                    accepts_logins(port, &session.at.address, &baggage.start).await
                 }
                 _ => false,
             }
@@ -116,8 +117,8 @@ pub(crate) async fn go_on(mut session: Session, port: &Port, is_over: bool) -> O
 }
 
 /// Whether a server is running normally. One that shuts down refuses logins before it terminates its backends.
-async fn accepts_logins(port: &Port, address: &str, baggage: &Baggage) -> bool {
-    let Ok(mut server) = port.reach.begin(address, &baggage.start).await else { return false };
+pub(crate) async fn accepts_logins(port: &Port, address: &str, start: &Start) -> bool {
+    let Ok(mut server) = port.reach.begin(address, start).await else { return false };
     match server.message().await {
         Ok((backend::ERROR_RESPONSE, error)) => field(&error[HEAD..], b'C') != Some("57P03"),
         first => first.is_ok(),

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
 use tokio::time::timeout;
 
 use crate::commit_guard::{CommitGuard, inspects};
@@ -33,6 +33,9 @@ pub(crate) type Row = Vec<Option<Vec<u8>>>;
 pub(crate) const ANSWER_MAX: usize = 64 * 1024 * 1024;
 /// Time limit for the rest of a batch that is refused.
 const REFUSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long the outcome of a cancel request is awaited after its client has left.
+const CANCEL_OUTCOME_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What ends the mere passing on of bytes.
 #[derive(Debug)]
@@ -586,6 +589,34 @@ impl Relay {
     fn waits(&self) -> bool {
         let silent = self.up.is_between() && (self.up.is_new || self.up.begun.is_empty());
         self.is_held && !self.is_cancelled && silent && self.talk.is_idle()
+    }
+
+    /// Ends the session of a client that has left. The outcome of its cancel request is read first: without it the guard
+    /// would need a barrier, which stalls all clients while standbys are missing.
+    pub(crate) async fn close(self) {
+        let Self { client, mut server, mut down, mut talk, mut guard, .. } = self;
+        drop(client);
+        let observe = async {
+            while guard.awaits_cancel_outcome() {
+                let see = |tag, body: &[u8], _| {
+                    talk.received(tag, body);
+                    guard.observe(tag, body);
+                    if !talk.is_busy() {
+                        guard.settle();
+                    }
+                    Verdict::Pass
+                };
+                let Ok(seen) = down.frames.scan(&down.begun, inspects, see) else { return };
+                down.begun.drain(..seen);
+                down.begun.reserve(WHOLE_MAX);
+                if guard.awaits_cancel_outcome()
+                    && !matches!(server.read_buf(&mut down.begun).await, Ok(1..))
+                {
+                    return;
+                }
+            }
+        };
+        let _ = timeout(CANCEL_OUTCOME_TIMEOUT, observe).await;
     }
 
     /// Leaves the server, and ends the session; tells the client why, where there is something to tell.

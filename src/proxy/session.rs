@@ -451,7 +451,7 @@ async fn run(mut session: Session, port: &Port) {
                 count(&port.place.counts.ended);
                 return session.relay.end(&refusal.encode()).await;
             }
-            Event::ClientGone => return,
+            Event::ClientGone => return Box::pin(session.relay.close()).await,
             Event::ServerGone | Event::ServerEnds => {
                 match Box::pin(moving::go_on(session, port, false)).await {
                     Some(moved) => session = moved,

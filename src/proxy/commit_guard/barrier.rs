@@ -123,6 +123,7 @@ pub(super) async fn run_until_open(origin: Arc<Connector>, epoch: u64) {
         () = place.over(epoch) => place.replies.update(|state| {
             if state.epoch == epoch {
                 state.connectors.clear();
+                state.has_ended = true;
             }
         }),
     }

@@ -30,6 +30,8 @@ pub(crate) struct ReplyGate {
 pub(super) struct GateState {
     /// The latest epoch in which the gate was closed. It stays closed for all earlier ones.
     pub(super) epoch: u64,
+    /// That epoch has ended, so its holds would never be released.
+    pub(super) has_ended: bool,
     is_cut_off: bool,
     /// Each hold ends with a barrier that starts at this time or later.
     holds: BTreeMap<HoldId, Instant>,
@@ -101,11 +103,13 @@ impl ReplyGate {
     pub(crate) fn follow(&self, cluster: &Cluster) {
         self.update(|state| {
             // The cluster was removed and created again.
-            if cluster.primary.is_some() && cluster.epoch < state.epoch {
+            let is_active = cluster.primary.is_some() && !cluster.ended;
+            state.has_ended |= cluster.is_over(state.epoch);
+            let is_repeated = cluster.epoch == state.epoch && state.has_ended;
+            if is_active && (cluster.epoch < state.epoch || is_repeated) {
                 *state = GateState { next_hold: state.next_hold, ..GateState::default() };
             }
             // The end of an epoch must not release what was held in it.
-            let is_active = cluster.primary.is_some() && !cluster.ended;
             let may_resume = is_active && cluster.epoch == state.epoch;
             if (cluster.cut_off || may_resume) && state.enter(cluster.epoch) {
                 state.is_cut_off = cluster.cut_off;

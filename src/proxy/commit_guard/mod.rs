@@ -65,6 +65,8 @@ const POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(2), Duration
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the gate waits for the outcome of a cancel request before it tries a barrier too.
 const OUTCOME_TIMEOUT: Duration = Duration::from_millis(100);
+/// Minimum interval between cancel requests for one statement. Each of them closes the gate for everybody.
+const CANCEL_INTERVAL: Duration = Duration::from_secs(1);
 /// Replies are held for `wait_ms`, but at least this long: a short `wait_ms` must not end sessions during a barrier.
 const HOLD_TIMEOUT_MIN: Duration = Duration::from_secs(3);
 /// Maximum number of bytes held for one client.
@@ -105,6 +107,7 @@ const NOT_GUARDED: u64 = u64::MAX;
 /// A cancel request whose outcome is not known yet.
 struct ForwardedCancel {
     hold: HoldId,
+    sent: Instant,
     /// Whether a commit may have absorbed the request, so that a later 57014 proves nothing.
     may_be_absorbed: bool,
 }
@@ -192,6 +195,11 @@ impl CommitGuard {
             Some(cancel) if cancel.may_be_absorbed => self.abandon_cancel(),
             Some(_) => self.dismiss_cancel(),
         }
+    }
+
+    /// Whether a cancel request was forwarded whose outcome has not been observed yet.
+    pub(crate) fn awaits_cancel_outcome(&self) -> bool {
+        self.cancel.is_some()
     }
 
     /// The cancel request has interrupted no commit.
@@ -321,6 +329,9 @@ impl CommitGuard {
         may_commit: bool,
     ) -> Result<(), Refusal> {
         let is_guarded = may_commit && self.epoch != NOT_GUARDED;
+        if is_guarded && self.cancel.as_ref().is_some_and(|c| c.sent.elapsed() < CANCEL_INTERVAL) {
+            return Ok(());
+        }
         if is_guarded && self.await_commit(address, key.pid).await? == Activity::Idle {
             return Ok(());
         }
@@ -332,9 +343,10 @@ impl CommitGuard {
             return Ok(());
         };
         if is_guarded {
-            let earlier = self.cancel.take().map(|cancel| cancel.hold);
-            let hold = self.hold(earlier, Instant::now() + CANCEL_TIMEOUT);
-            self.cancel = Some(ForwardedCancel { hold, may_be_absorbed: earlier.is_some() });
+            // An earlier request keeps its own hold and due time, so that repeating it cannot postpone the barrier.
+            let (sent, may_be_absorbed) = (Instant::now(), self.cancel.is_some());
+            let hold = self.hold(None, sent + CANCEL_TIMEOUT);
+            self.cancel = Some(ForwardedCancel { hold, sent, may_be_absorbed });
         }
         // The server closes the connection once it has signalled the backend.
         let deliver = async {

@@ -22,11 +22,19 @@ struct Stalled {
     primary: Postgres,
     admin: Client,
     way: Way,
+    /// The port that clients connect to.
+    port: SocketAddr,
 }
 
 impl Stalled {
     async fn start(credentials: Credentials) -> Stalled {
         Stalled::with(credentials, |_| {}).await
+    }
+
+    async fn pooled() -> Stalled {
+        let port = free();
+        let pool = |settings: &mut Settings| settings.clusters[0].pool = Some(port);
+        Stalled { port, ..Stalled::with(Credentials::Known, pool).await }
     }
 
     async fn with(credentials: Credentials, change: impl FnOnce(&mut Settings)) -> Stalled {
@@ -41,7 +49,7 @@ impl Stalled {
         way.tell(led_by(1, &primary.server()));
         let admin = primary.superuser().await;
         admin.batch_execute("SET synchronous_commit = local").await.expect("a setting");
-        let stalled = Stalled { primary, admin, way };
+        let stalled = Stalled { primary, admin, port: way.rw, way };
         stalled.stall().await;
         stalled
     }
@@ -81,7 +89,7 @@ impl Stalled {
     }
 
     async fn client(&self, setup: &str) -> Arc<Client> {
-        let client = enter(self.way.rw).await;
+        let client = enter(self.port).await;
         client.batch_execute(setup).await.expect(setup);
         Arc::new(client)
     }
@@ -123,7 +131,15 @@ async fn assert_pending(statement: &mut JoinHandle<Outcome>) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_commit_that_waits_for_standbys_is_not_cancelled() {
-    let stalled = Stalled::start(Credentials::Known).await;
+    cancel_waiting_commits(Stalled::start(Credentials::Known).await).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pooled_commit_that_waits_for_standbys_is_not_cancelled() {
+    cancel_waiting_commits(Stalled::pooled().await).await;
+}
+
+async fn cancel_waiting_commits(stalled: Stalled) {
     let way = &stalled.way;
     // The local member is on timeline 1, so in epoch 2 the proxy has to log in as the client.
     for epoch in [1, 2] {
@@ -143,7 +159,7 @@ async fn a_commit_that_waits_for_standbys_is_not_cancelled() {
         let waiting = cases.len() * epoch as usize;
         stalled.until_commits_wait(waiting).await;
         let cancels = commits.into_iter().map(async |(token, commit)| {
-            cancel_by(way.rw, &token).await;
+            cancel_by(stalled.port, &token).await;
             outcome(commit).await
         });
         assert_eq!(futures_util::future::join_all(cancels).await, ["08007"; 4]);
@@ -192,7 +208,15 @@ async fn replies_are_held_after_a_cancel_has_interrupted_a_commit() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn replies_are_held_after_a_waiting_backend_is_terminated() {
-    let stalled = Stalled::start(Credentials::Known).await;
+    terminate_waiting_backend(Stalled::start(Credentials::Known).await).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pooled_replies_are_held_after_a_waiting_backend_is_terminated() {
+    terminate_waiting_backend(Stalled::pooled().await).await;
+}
+
+async fn terminate_waiting_backend(stalled: Stalled) {
     let (writer, other) =
         (stalled.client("SET client_min_messages = error").await, stalled.client("").await);
     let commit = run(&writer, INSERT);
@@ -206,7 +230,15 @@ async fn replies_are_held_after_a_waiting_backend_is_terminated() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn replies_that_are_held_when_the_epoch_ends_are_never_delivered() {
-    let stalled = Stalled::start(Credentials::Known).await;
+    end_epoch_with_held_replies(Stalled::start(Credentials::Known).await).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pooled_replies_that_are_held_when_the_epoch_ends_are_never_delivered() {
+    end_epoch_with_held_replies(Stalled::pooled().await).await;
+}
+
+async fn end_epoch_with_held_replies(stalled: Stalled) {
     let (writer, other) = (stalled.client("").await, stalled.client("").await);
     let idle = stalled.client("").await;
     writer.batch_execute("SET statement_timeout = '1s'").await.expect("a setting");
@@ -238,13 +270,22 @@ async fn a_backend_that_ignores_a_cancel_stalls_nobody() {
                   EXECUTE 'REVOKE EXECUTE ON FUNCTION ' || f || ' FROM PUBLIC'; END LOOP; END$$";
     stalled.admin.batch_execute(revoke).await.expect("a revocation");
     let (deaf, other) = (stalled.client("").await, stalled.client("").await);
-    let ignores = "DO $$BEGIN PERFORM pg_sleep(600); \
-                   EXCEPTION WHEN query_canceled THEN PERFORM pg_sleep(600); END$$";
-    let sleep = run(&deaf, ignores);
+    let ignores = "DO $$BEGIN LOOP BEGIN PERFORM pg_sleep(600); \
+                   EXCEPTION WHEN query_canceled THEN NULL; END; END LOOP; END$$";
+    run(&deaf, ignores);
     stalled.until_backends(1, "wait_event = 'PgSleep'").await;
-    cancel_by(stalled.way.rw, &deaf.cancel_token()).await;
-    assert_eq!(outcome(run(&other, COUNT)).await, "success");
-    assert!(!sleep.is_finished());
+    let token = deaf.cancel_token();
+    cancel_by(stalled.port, &token).await;
+    // Repeated requests must not postpone the barrier.
+    let repeat = async {
+        loop {
+            cancel_by(stalled.port, &token).await;
+        }
+    };
+    tokio::select! {
+        read = outcome(run(&other, COUNT)) => assert_eq!(read, "success"),
+        _ = repeat => {}
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -381,4 +422,36 @@ async fn a_session_is_idle_after_a_flush_or_a_failed_copy() {
         let after_move = exchange(&mut stream, &[(b'Q', "SELECT 1\0")], 'Z').await;
         assert_eq!(after_move.trim_start_matches('S'), "TDCZ");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_that_cancels_a_read_and_leaves_stalls_nobody() {
+    let stalled = Stalled::start(Credentials::Known).await;
+    let (client, connection) = config(stalled.port, USER).connect(NoTls).await.expect("a session");
+    let (client, connection) = (Arc::new(client), tokio::spawn(connection));
+    // It reports the cancellation only after the client has left.
+    let slow = "DO $$BEGIN PERFORM pg_sleep(600); EXCEPTION WHEN query_canceled THEN \
+                PERFORM pg_advisory_xact_lock(1); RAISE; END$$";
+    stalled.admin.batch_execute("SELECT pg_advisory_lock(1)").await.expect("a lock");
+    run(&client, slow);
+    stalled.until_backends(1, "wait_event = 'PgSleep'").await;
+    cancel_by(stalled.port, &client.cancel_token()).await;
+    connection.abort();
+    let _ = connection.await;
+    stalled.admin.batch_execute("SELECT pg_advisory_unlock(1)").await.expect("an unlock");
+    assert_eq!(outcome(run(&stalled.client("").await, COUNT)).await, "success");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_that_is_created_again_starts_with_an_open_gate() {
+    let stalled = Stalled::start(Credentials::Known).await;
+    let commit = run(&stalled.client("").await, INSERT);
+    stalled.until_commits_wait(1).await;
+    stalled.signal("pg_cancel_backend", "wait_event = 'SyncRep'").await;
+    stalled.until_barrier_waits().await;
+    let active = led_by(1, &stalled.primary.server());
+    stalled.way.tell(Cluster { ended: true, ..active.clone() });
+    assert_eq!(outcome(commit).await, "08007");
+    stalled.way.tell(active);
+    assert_eq!(outcome(run(&stalled.client("").await, COUNT)).await, "success");
 }
