@@ -165,7 +165,10 @@ async fn serve(
     let page = port.of_node.then(|| Page::new(Arc::new(pages), port.clone()));
     let answer = move |asked: &quorate_http::Asked| {
         let (view, now) = (view.get(), clock.now());
-        let told = if view.leadership.is_leader { told(&proxies.heard(now)) } else { Vec::new() };
+        let told = match view.leadership.is_leader && asked.path.starts_with("/metrics") {
+            true => [told(&proxies.heard(now)), proxies.pool_metrics(now)].concat(),
+            false => Vec::new(),
+        };
         let mut sight = Sight { told, ..sight(&view, now, clock.wall()) };
         isolation::hide_leases(&mut sight.members, &primaries.borrow());
         quorate_http::answer(asked, &port, &sight, &tally)

@@ -166,4 +166,25 @@ async fn an_operator_administers_proxies_on_nodes_and_hosts() {
         };
         until(&command.join(" "), HEAL, says_so).await;
     }
+
+    eprintln!("-- the leader exports metrics per user and database");
+    let series = format!(
+        "quorate_proxy_pool_transactions_total{{cluster=\"{}\",proxy=\"{}\",user=\"{APP_USER}\",database=\"postgres\"}} ",
+        crate::support::CLUSTER,
+        node.name
+    );
+    let counted = || async {
+        use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+        let address = (cluster.raft_leader().await.host.as_str(), 8008);
+        let mut stream = tokio::net::TcpStream::connect(address).await.ok()?;
+        stream
+            .write_all(b"GET /metrics HTTP/1.0\r\n\r\n")
+            .await
+            .ok()?;
+        let mut text = String::new();
+        stream.read_to_string(&mut text).await.ok()?;
+        let value = text.lines().find_map(|line| line.strip_prefix(&series))?;
+        (value != "0").then_some(())
+    };
+    until("transactions are counted", HEAL, counted).await;
 }
