@@ -50,7 +50,7 @@ pub struct PoolStats {
 /// One server connection of a pool.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServerInfo {
-    /// The backend's process ID, as in `pg_stat_activity`.
+    /// The backend's process ID, as in `pg_stat_activity`; 0 while the connection is being opened.
     pub pid: u32,
     /// What it is used for.
     pub state: ServerState,
@@ -121,7 +121,7 @@ impl Counters {
     }
 }
 
-fn server_info(status: &Arc<Status>) -> Option<ServerInfo> {
+fn server_info(status: &Arc<Status>) -> ServerInfo {
     let client = Some(status.client.load(Ordering::Relaxed)).filter(|pid| *pid != 0);
     let state = match status.usage() {
         Usage::Active => ServerState::Active,
@@ -129,7 +129,8 @@ fn server_info(status: &Arc<Status>) -> Option<ServerInfo> {
         Usage::Idle | Usage::Releasing if client.is_some() => ServerState::Idle,
         Usage::Idle | Usage::Releasing | Usage::Closing | Usage::Free => ServerState::Free,
     };
-    Some(ServerInfo { pid: status.backend.get()?.0, state, client, age: status.created.elapsed() })
+    let pid = status.backend.get().map_or(0, |(pid, _)| *pid);
+    ServerInfo { pid, state, client, age: status.created.elapsed() }
 }
 
 fn pool_info(state: &PoolState) -> PoolInfo {
@@ -146,7 +147,7 @@ fn pool_info(state: &PoolState) -> PoolInfo {
             .front()
             .map(|waiter| waiter.since.elapsed())
             .unwrap_or_default(),
-        servers: state.slots.values().filter_map(server_info).collect(),
+        servers: state.slots.values().map(server_info).collect(),
         stats: pool.counters.stats(),
     }
 }

@@ -212,9 +212,9 @@ impl Pools {
             .any(|(cluster, name)| *cluster == group.cluster && *name == group.database)
     }
 
-    /// Returns once a group's database is paused, or once it is not.
-    pub(super) async fn until_paused(&self, group: &Group, paused: bool) {
-        let key = (group.cluster.clone(), group.database.clone());
+    /// Returns once a database is paused, or once it is not.
+    pub(super) async fn until_paused(&self, cluster: &str, database: &str, paused: bool) {
+        let key = (cluster.to_owned(), database.to_owned());
         let _ = self.paused.subscribe().wait_for(|all| all.contains(&key) == paused).await;
     }
 

@@ -77,11 +77,11 @@ impl Connector {
     pub(super) async fn primary(&mut self, port: &Port) -> Result<Box<Server>, Failure> {
         let (pools, group) = (self.pools.clone(), self.group.clone());
         loop {
-            pools.until_paused(&group, false).await;
+            pools.until_paused(&group.cluster, &group.database, false).await;
             tokio::select! {
                 biased;
                 server = self.primary_in_time(port) => return server,
-                () = pools.until_paused(&group, true) => {}
+                () = pools.until_paused(&group.cluster, &group.database, true) => {}
             }
         }
     }

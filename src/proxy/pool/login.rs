@@ -95,9 +95,13 @@ pub(crate) async fn begin(
     connected: &Connected,
     start: &Start,
 ) -> Result<Option<Welcome>, Failure> {
-    let (Some(sharing), Some(verifiers)) = (&port.sharing, &port.place.verifiers) else {
-        return Ok(None);
-    };
+    let Some(sharing) = &port.sharing else { return Ok(None) };
+    let database = start.database();
+    tokio::select! { biased;
+      () = sharing.pools.until_paused(&port.place.settings.name, &database, false) => {}
+      () = wire.gone() => return Err(Failure::Gone),
+    }
+    let Some(verifiers) = &port.place.verifiers else { return Ok(None) };
     if start.replication != Replication::No || !start.admission.accepts_scram() {
         return Ok(None);
     }
@@ -189,7 +193,6 @@ async fn admit(
     start: &Arc<Start>,
     keys: &Keys,
 ) -> Result<Admission, Failure> {
-    pools.until_paused(group, false).await;
     let (deadline, mut last) = (port.deadline(), None);
     while let Some((primary, epoch)) = port.place.primary(deadline).await {
         let target = Target {

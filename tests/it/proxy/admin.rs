@@ -6,21 +6,13 @@ use super::*;
 
 /// The results of a command that every proxy has confirmed.
 async fn run(cluster: &Cluster, arguments: &[&str]) -> Vec<Value> {
-    let answer = cluster
-        .hactl(&[&["proxy", "-o", "json"], arguments].concat())
-        .await;
+    let answer = cluster.hactl(&[&["proxy", "-o", "json"], arguments].concat()).await;
     assert_eq!(answer.code, 0, "{answer:?}");
-    answer.json().expect("JSON")["results"]
-        .as_array()
-        .expect("results")
-        .clone()
+    answer.json().expect("JSON")["results"].as_array().expect("results").clone()
 }
 
 fn rows<'a>(results: &'a [Value], field: &str) -> Vec<&'a Value> {
-    results
-        .iter()
-        .flat_map(|result| result[field].as_array().expect(field))
-        .collect()
+    results.iter().flat_map(|result| result[field].as_array().expect(field)).collect()
 }
 
 /// Waits until this many proxies answer.
@@ -39,9 +31,7 @@ async fn an_operator_administers_proxies_on_nodes_and_hosts() {
 
     // The proxy of an application host has a viewer's token, which cannot send commands.
     let add_token = || async {
-        let added = cluster
-            .hactl(&["access", "add", "shop", "--role", "viewer"])
-            .await;
+        let added = cluster.hactl(&["access", "add", "shop", "--role", "viewer"]).await;
         (added.code == 0).then_some(added.stdout)
     };
     let access = until("a token is added", HEAL, add_token).await;
@@ -62,10 +52,7 @@ async fn an_operator_administers_proxies_on_nodes_and_hosts() {
     put(&cluster.dir().join("quorate/hactl.toml"), &access, 0o600);
     let as_viewer = [("XDG_CONFIG_HOME", cluster.dir().to_str().expect("UTF-8"))];
     let denied = cluster.hactl_with(&["proxy", "clients"], &as_viewer).await;
-    assert!(
-        denied.code == 1 && denied.stderr.contains("access.role"),
-        "{denied:?}"
-    );
+    assert!(denied.code == 1 && denied.stderr.contains("access.role"), "{denied:?}");
 
     eprintln!("-- a backend leads to its client, which can be terminated");
     let (dedicated, pooled) = (enter(host).await, enter(port(node, POOL)).await);
@@ -74,36 +61,20 @@ async fn an_operator_administers_proxies_on_nodes_and_hosts() {
     for (client, by) in [(&dedicated, "rw"), (&pooled, "pool")] {
         let pid = client.must("SELECT pg_backend_pid()").await;
         let results = run(&cluster, &["clients", "--pid", &pid]).await;
-        let [found] = rows(&results, "clients")[..] else {
-            panic!("{results:?}")
-        };
-        assert!(
-            found["port"] == by && found["member"] == *node.member,
-            "{found}"
-        );
-        assert!(
-            found["user"] == APP_USER && found["database"] == "postgres",
-            "{found}"
-        );
+        let [found] = rows(&results, "clients")[..] else { panic!("{results:?}") };
+        assert!(found["port"] == by && found["member"] == *node.member, "{found}");
+        assert!(found["user"] == APP_USER && found["database"] == "postgres", "{found}");
         ids.push(found["id"].as_str().expect("an ID").to_owned());
     }
     let summary = cluster.hactl(&["clients", "-o", "json"]).await;
     assert!(summary.stdout.contains("\"port\": \"pool\""), "{summary:?}");
     run(&cluster, &["kill", &ids[0], "--yes"]).await;
-    until_seen("the client is disconnected", SOON, || {
-        dedicated.is_closed().then_some(())
-    })
-    .await;
+    until_seen("the client is disconnected", SOON, || dedicated.is_closed().then_some(())).await;
     let again = cluster.hactl(&["proxy", "kill", &ids[0], "--yes"]).await;
-    assert!(
-        again.code == 1 && again.stderr.contains("there is no client"),
-        "{again:?}"
-    );
+    assert!(again.code == 1 && again.stderr.contains("there is no client"), "{again:?}");
 
     eprintln!("-- a pause names the transaction that it waits for");
-    let late = cluster
-        .hactl(&["proxy", "pause", "postgres", "--yes", "--timeout", "2s"])
-        .await;
+    let late = cluster.hactl(&["proxy", "pause", "postgres", "--yes", "--timeout", "2s"]).await;
     assert!(late.code == 4 && late.stdout.contains(&ids[1]), "{late:?}");
     pooled.must("COMMIT").await;
     run(&cluster, &["pause", "postgres", "--yes"]).await;
@@ -114,18 +85,13 @@ async fn an_operator_administers_proxies_on_nodes_and_hosts() {
     let old = proxy(leader).await;
     leader.terminate_daemon().await;
     leader.start();
-    until("its proxy is replaced", HEAL, || async {
-        (proxy(leader).await != old).then_some(())
-    })
-    .await;
+    until("its proxy is replaced", HEAL, || async { (proxy(leader).await != old).then_some(()) })
+        .await;
     let unpaused = || async {
         let answer = cluster.hactl(&["proxy", "pools", "-o", "json"]).await;
-        let results = answer.json().filter(|_| answer.code == 0)?["results"]
-            .as_array()?
-            .clone();
-        let (unpaused, paused): (Vec<_>, Vec<_>) = results
-            .into_iter()
-            .partition(|r| r["paused_databases"][0] != "postgres");
+        let results = answer.json().filter(|_| answer.code == 0)?["results"].as_array()?.clone();
+        let (unpaused, paused): (Vec<_>, Vec<_>) =
+            results.into_iter().partition(|r| r["paused_databases"][0] != "postgres");
         let is_new = unpaused.len() == 1 && unpaused[0]["proxy"] == *leader.name;
         (is_new && paused.len() >= 3).then_some(())
     };
@@ -138,31 +104,15 @@ async fn an_operator_administers_proxies_on_nodes_and_hosts() {
     assert_ne!(pooled.must("SELECT pg_backend_pid()").await, before);
     let results = run(&cluster, &["pools", "--database", "postgres"]).await;
     let pools = rows(&results, "pools");
-    assert!(
-        pools.iter().any(|pool| pool["usage"]["clients"] == 1),
-        "{pools:?}"
-    );
+    assert!(pools.iter().any(|pool| pool["usage"]["clients"] == 1), "{pools:?}");
 
     eprintln!("-- a session whose password has changed cannot move");
     let _held = enter(port(node, RW)).await;
     let superuser = cluster.superuser(cluster.primary().await.index).await;
-    superuser
-        .must(&format!(
-            "ALTER ROLE {APP_USER} PASSWORD 'another-password'"
-        ))
-        .await;
-    for command in [
-        &["switchover", "--dry-run"][..],
-        &["clients"],
-        &["proxy", "clients"],
-    ] {
+    superuser.must(&format!("ALTER ROLE {APP_USER} PASSWORD 'another-password'")).await;
+    for command in [&["switchover", "--dry-run"][..], &["clients"], &["proxy", "clients"]] {
         let says_so = || async {
-            cluster
-                .hactl(command)
-                .await
-                .stdout
-                .contains("password has changed")
-                .then_some(())
+            cluster.hactl(command).await.stdout.contains("password has changed").then_some(())
         };
         until(&command.join(" "), HEAL, says_so).await;
     }
@@ -177,10 +127,7 @@ async fn an_operator_administers_proxies_on_nodes_and_hosts() {
         use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
         let address = (cluster.raft_leader().await.host.as_str(), 8008);
         let mut stream = tokio::net::TcpStream::connect(address).await.ok()?;
-        stream
-            .write_all(b"GET /metrics HTTP/1.0\r\n\r\n")
-            .await
-            .ok()?;
+        stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await.ok()?;
         let mut text = String::new();
         stream.read_to_string(&mut text).await.ok()?;
         let value = text.lines().find_map(|line| line.strip_prefix(&series))?;
