@@ -126,13 +126,17 @@ pub(crate) struct Proved {
 /// after that: it is let in at another one.
 pub(crate) async fn enter(
     client: &mut Wire,
-    server: Wire,
+    mut server: Wire,
     start: &Start,
     verifiers: Option<&Verifiers>,
     proved: &mut Option<Proved>,
 ) -> Result<Entered, Failure> {
     let mut entered = match proved {
         Some(Proved { keys, last }) => {
+            // No server has checked a cleartext password yet, so this one has to ask for it.
+            if last.is_empty() && !asks_for_password(&mut server).await? {
+                return Err(Admission::unverifiable().into());
+            }
             let mut entered = again(server, start, keys).await?;
             entered.okay.splice(..0, last.iter().copied());
             entered
@@ -153,6 +157,19 @@ pub(crate) async fn enter(
         entered.keys = Some(registry.register(&id, keys, CheckedBy::Server));
     }
     Ok(entered)
+}
+
+/// Whether a server answers the startup message with anything but AuthenticationOk. The answer stays unread.
+async fn asks_for_password(server: &mut Wire) -> Result<bool, Failure> {
+    let mut read = Vec::new();
+    loop {
+        let (tag, said) = server.message().await.map_err(gone)?;
+        read.extend_from_slice(&said);
+        if tag != backend::NEGOTIATE_PROTOCOL_VERSION {
+            server.rest.splice(..0, read);
+            return Ok(request(tag, &said) != Some(OK));
+        }
+    }
 }
 
 /// The authentication of a client at one server.

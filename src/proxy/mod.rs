@@ -25,10 +25,18 @@
 //!   wire        whole messages, as long as a login lasts
 //!   login       from a server that was chosen to a session that works
 //!   role        what a server is by its own word
+//!   protocol    the names of message types
+//!   hba         pg_hba.conf, applied to the client's own address and encryption
+//!   login_log   the log line for a refused login
+//!   credentials the SCRAM keys that the sessions of a role share
 //!   scram       both ends of a login by password, without the password
 //!   verifiers   what PostgreSQL keeps of the passwords
 //!   relay       the bytes of a session, both ways
 //!   tunnel      the same where a client encrypts with its server
+//!   own_query   the proxy's own queries on a client's dedicated connection
+//!   commit_guard holds back commits that the synchronous standbys have not flushed
+//!   sql         the SQL lexer
+//!   setting_names the custom settings that a statement names
 //!   touch       which statements may change what a session is
 //!   state       what a session has, and how another server gives it the same
 //!   prepared    the one statement that has prepared something, out of a longer text
@@ -37,6 +45,8 @@
 //!   positions   how far each server is, so that nobody sees an older state than before
 //!   reads       which statements a standby can carry out
 //!   session     the life of a session
+//!   admin       the commands of `hactl proxy`
+//!   usage       statistics per user and database
 //!   sessions    all of them: limits, keys for cancelling, news
 //!   neighbours  proxies of before a reload, which still have clients
 //!   place       what is known of one cluster now, and the gate of a switchover

@@ -55,6 +55,11 @@ pub(crate) async fn check_login(
 /// its rules admit only unencrypted connections.
 pub(crate) async fn check_tunnel(port: &Port, client: ClientAddress) -> Result<bool, Refusal> {
     let Some(rules) = rules_for(port, client).await? else { return Ok(true) };
+    // A member's file begins with Quorate's rules for replication and rewind, which admit every address.
+    let configured = &port.place.now().cluster.hba;
+    let configured =
+        configured.as_ref().and_then(|_| source::of_control_plane(&port.place.name, configured));
+    let rules = configured.unwrap_or(rules);
     let method = |index: usize| rules.rules[index].method;
     let admits = |found: &Candidates| found.indexes().any(|index| method(index) != Method::Reject);
     let encrypted = origin(port, client, true);

@@ -199,12 +199,15 @@ impl Statement {
     }
 }
 
+/// A name, and the statement that it had before.
+type Change = (Box<[u8]>, Option<Statement>);
+
 /// The statements of a client by name. The unnamed statement has the empty name.
 #[derive(Debug, Default)]
 pub(super) struct Statements {
     by_name: BTreeMap<Box<[u8]>, Statement>,
     /// The previous values of what has changed since [`Self::checkpoint`].
-    undo: Option<Vec<(Box<[u8]>, Option<Statement>)>>,
+    undo: Option<Vec<Change>>,
 }
 
 impl Statements {

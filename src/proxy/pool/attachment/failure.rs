@@ -9,6 +9,7 @@ use super::{Attachment, End, Phase};
 use crate::account::count;
 use crate::frames::{self, HEAD};
 use crate::login::Failure;
+use crate::moving::accepts_logins;
 use crate::place::Now;
 use crate::pool::client::Resume;
 use crate::pool::exchange::{FAILED, IDLE, Interruption};
@@ -249,14 +250,4 @@ fn resets(input: &[u8]) -> (bool, bool) {
         is("discard", "all") || is("reset", "all"),
         is("discard", "all") || is("reset", "role") || is("set", "role"),
     )
-}
-
-/// Whether a server is running normally. One that shuts down refuses logins before it terminates its backends.
-async fn accepts_logins(
-    port: &crate::session::Port,
-    address: &str,
-    start: &crate::opening::Start,
-) -> bool {
-    let Ok(mut server) = port.reach.begin(address, start).await else { return false };
-    server.message().await.is_ok_and(|(_, first)| sqlstate(&first) != "57P03")
 }

@@ -517,6 +517,11 @@ async fn passed_through_tls_is_checked_by_address() {
     // Inside the tunnel the client could name the role that the server trusts the proxy for.
     fixture.set_rules(&format!("host all postgres 127.0.0.1/32 trust\n{rules}")).await;
     assert_eq!([answer(1).await, answer(2).await], *b"SE");
+    // Quorate's own rule for replication does not open the tunnel to every address.
+    fixture.set_rules(&format!("host replication replicator all scram-sha-256\n{rules}")).await;
+    node.way.tell(fixture.cluster(Some(rules)));
+    until("the address is refused", async || answer(4).await == b'E').await;
+    assert_eq!(answer(2).await, b'S');
 }
 
 #[tokio::test(flavor = "multi_thread")]
