@@ -19,6 +19,9 @@ pub(super) enum Previous {
 }
 
 const SET: &str = "SELECT pg_catalog.set_config($1, $2, false)";
+/// Changing `temp_buffers` fails if the backend has had a temporary table, which a rollback hides from the inspection.
+const SEED: &str =
+    "SELECT pg_catalog.setseed($1), pg_catalog.set_config('temp_buffers', '101', true)";
 const RESET_ROLE: &str = "SELECT pg_catalog.set_config('role', NULL, false)";
 
 /// The statements that reset a backend and give it a client's state; empty if there is nothing to do.
@@ -62,12 +65,7 @@ pub(super) fn handoff(
             batch.execute(prepared, Internal::DiscardPlans, "DISCARD PLANS", &[]);
         }
         let seed = format!("{:e}", random_seed());
-        batch.execute(
-            prepared,
-            Internal::Seed,
-            "SELECT pg_catalog.setseed($1)",
-            &[seed.as_bytes()],
-        );
+        batch.execute(prepared, Internal::Seed, SEED, &[seed.as_bytes()]);
     }
     // The encoding comes first, because the other values are in it.
     let (encoding, others): (Vec<_>, Vec<_>) =

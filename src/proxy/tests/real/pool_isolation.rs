@@ -233,6 +233,9 @@ async fn a_failure_of_the_proxys_statements_does_not_end_the_session() {
     pooled.client("BEGIN; CREATE TEMP TABLE x ON COMMIT DROP AS SELECT 1; COMMIT").await;
     assert_eq!(answer(&client, "SHOW temp_buffers").await, "16MB");
 
+    pooled.client("BEGIN; CREATE TEMP TABLE x AS SELECT 1; ROLLBACK").await;
+    pooled.client("SET temp_buffers = '2MB'").await;
+
     client.batch_execute("SET statement_timeout = 1").await.expect("a setting");
     pooled.interpose().await;
     until("a statement is quick enough", async || {
