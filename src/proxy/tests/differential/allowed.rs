@@ -7,8 +7,8 @@
 //! 3. The sequence of `setseed()` may end with the transaction. No other client continues it.
 //! 4. ParameterStatus messages may differ if the parameters are equal at each ReadyForQuery.
 //! 5. A session that was open during `ALTER ROLE ... SET` may get the new default.
-//! 6. A statement is prepared again after its client has moved. If that fails, Bind reports it instead of an
-//!    error in the arguments.
+//! 6. A statement is prepared again after its client has moved. If that fails, the error comes first: it replaces
+//!    an error that Bind would raise, and Describe sends no ParameterDescription before it.
 //!
 //! Programs avoid the following, because no comparison is possible:
 //!
@@ -17,6 +17,7 @@
 //! 8. After a client has moved, a function or `DO` block does not see its prepared statements until it uses them.
 //! 9. A custom setting is lost with the transaction if its name is computed.
 
+use crate::protocol::backend;
 use crate::reply::Reply;
 
 /// The parameter that programs change with `ALTER ROLE ... SET`. No query result depends on it.
@@ -48,8 +49,8 @@ fn is_reparse_error(direct: &Reply, pooled: &Reply) -> bool {
     else {
         return false;
     };
-    let is_in_arguments = direct == "08P01" || text.contains(" parameter $1");
-    is_in_arguments && (pooled.starts_with("42") || pooled == "0A000")
+    let is_from_bind = direct == "08P01" || direct == "42P03" || text.contains(" parameter $1");
+    is_from_bind && (pooled.starts_with("42") || pooled == "0A000" || pooled == "25P02")
 }
 
 /// Whether the replies of a pooled port are equal to PostgreSQL's apart from the list above.
@@ -62,6 +63,13 @@ pub fn equivalent(
     let comparable = |replies: &[Reply]| {
         let mut replies = replies.to_vec();
         replies.retain(|reply| !matches!(reply, Reply::Parameter { .. }));
+        replies.dedup_by(|next, previous| {
+            let is_cut_short = previous.is(backend::PARAMETER_DESCRIPTION) && next.is_error();
+            if is_cut_short {
+                std::mem::swap(next, previous);
+            }
+            is_cut_short
+        });
         for reply in &mut replies {
             if let (Reply::Ready { parameters, .. }, true) = (reply, role_default_changed) {
                 parameters.remove(ROLE_DEFAULT);
