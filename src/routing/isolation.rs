@@ -95,7 +95,10 @@ struct Holds(BTreeMap<String, Hold>);
 impl Holds {
     fn record(&mut self, Report { cluster, epoch, contact }: Report, now: Instant) {
         let (from, until) = match contact {
-            Contact::Exclusive => return drop(self.0.remove(&cluster)),
+            Contact::Exclusive => {
+                self.0.remove(&cluster);
+                return;
+            }
             Contact::Connected { valid_for, lease_left } => {
                 (now + valid_for, Some(now + lease_left + FORGET_AFTER))
             }
