@@ -16,6 +16,8 @@
 //!    describe the current server connection.
 //! 8. After a client has moved, a function or `DO` block does not see its prepared statements until it uses them.
 //! 9. A custom setting is lost with the transaction if its name is computed.
+//! 10. After a `RESET`, queries read an empty `application_name` until the transaction or the pipeline ends. The
+//!     reported parameter is still compared.
 
 use crate::protocol::backend;
 use crate::reply::Reply;

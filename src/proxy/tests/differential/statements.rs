@@ -126,8 +126,10 @@ const SETTINGS: &[Template] = &[
     sql("SET {statement_timeout = '1h'|client_min_messages = error|work_mem = 'invalid'}"),
     sql("SELECT set_config('work_mem', $1, {true|false})").with("{5MB|6MB}"),
     sql("{RESET work_mem|RESET TimeZone|RESET application_name|RESET ALL|DISCARD ALL}"),
-    sql("SHOW {work_mem|TimeZone|application_name|statement_timeout}"),
-    sql("SELECT current_setting('work_mem'), current_setting('application_name')"),
+    sql("SHOW {work_mem|TimeZone|DateStyle|statement_timeout}"),
+    sql(
+        "SELECT current_setting('work_mem'), coalesce(nullif(current_setting('application_name'), ''), 'client #')",
+    ),
     sql("SELECT to_timestamp(1780000000), chr(228), 0.1::float8 + 0.2, 'a'::bytea"),
 ];
 
