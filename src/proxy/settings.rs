@@ -76,7 +76,7 @@ impl Default for PoolSettings {
             server_lifetime: Duration::from_secs(3600),
             client_idle_timeout: None,
             idle_in_transaction_timeout: None,
-            time_slice: Duration::from_millis(20),
+            time_slice: Duration::from_millis(50),
             stateless_extensions: Vec::new(),
         }
     }

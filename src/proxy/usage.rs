@@ -80,7 +80,7 @@ pub struct UsageTracker {
 }
 
 impl UsageTracker {
-    /// Tracks up to `entries_max` pairs of user and database by name, and the rest as [`OTHER`].
+    /// Tracks up to `entries_max` pairs of user and database by name, and the rest as `OTHER`.
     pub fn new(entries_max: usize) -> Self {
         Self { entries_max, entries: BTreeMap::new(), other: None, sampled: BTreeMap::new() }
     }

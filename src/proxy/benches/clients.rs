@@ -328,7 +328,7 @@ fn main() {
         address_clients_max: None,
         pool_size: 20,
         pool: PoolSettings {
-            time_slice: Duration::from_millis(number("--slice", 20).into()),
+            time_slice: Duration::from_millis(number("--slice", 50).into()),
             ..PoolSettings::default()
         },
         encryption_required: false,

@@ -29,7 +29,7 @@ const DESERTED_TIMEOUT: Duration = Duration::from_secs(1);
 /// An empty pool is listed, with its counters, for this long.
 const FORGET_TIMEOUT: Duration = Duration::from_secs(300);
 /// Time slices are suspended while a client has waited this long.
-const URGENT_WAIT: Duration = Duration::from_millis(500);
+const URGENT_WAIT: Duration = Duration::from_secs(1);
 
 /// The connections of one group to one member.
 #[derive(Debug)]

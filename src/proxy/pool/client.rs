@@ -72,6 +72,8 @@ pub(super) struct Client {
     pub(super) resume: Option<Resume>,
     /// When its latest transaction ended.
     pub(super) idle_since: Instant,
+    /// When the latest inspection ended. A request that arrives during one is only noticed then.
+    pub(super) inspected_at: Instant,
     /// How long the latest inspection took.
     pub(super) handoff_cost: Duration,
     /// Whether its latest pause between transactions was shorter than a handoff would have been.
@@ -103,6 +105,7 @@ pub(crate) async fn serve(wire: Wire, port: &Port, welcome: Welcome) {
         guard: CommitGuard::new(port, &class.start, Some(&keys)),
         resume: None,
         idle_since: Instant::now(),
+        inspected_at: Instant::now(),
         handoff_cost: INITIAL_HANDOFF_COST,
         is_eager: false,
         reset_failures: 0,
@@ -183,7 +186,7 @@ impl Client {
 
     /// Records that a request has arrived after an idle time.
     pub(super) fn note_request(&mut self) {
-        self.is_eager = self.idle_since.elapsed() <= 2 * self.handoff_cost;
+        self.is_eager = self.idle_since.max(self.inspected_at).elapsed() <= 2 * self.handoff_cost;
     }
 
     /// Waits until the client needs a server connection.

@@ -254,12 +254,10 @@ impl Statements {
 
     /// Whether a statement has a constant such as `'now'`, and so would mean something else if it were parsed again.
     pub(super) fn depend_on_parse_time(&self) -> bool {
-        // An unnamed statement without a description was executed along with its Parse, and is used up.
-        let live = self
-            .by_name
+        // The unnamed statement lives too briefly to be worth a connection.
+        self.by_name
             .iter()
-            .filter(|(name, statement)| !name.is_empty() || statement.description.is_some());
-        live.into_iter()
+            .filter(|(name, _)| !name.is_empty())
             .any(|(_, statement)| statement.source.constants() == Constants::RelativeTime)
     }
 }

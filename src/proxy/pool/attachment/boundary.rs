@@ -30,7 +30,7 @@ use crate::settings::Consistency;
 /// The proxy's own statements are canceled after this time, and the connection counts as lost after twice as long.
 const INTERNAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest pause of a client that its connection is kept through while others wait.
-const LINGER_MAX: Duration = Duration::from_millis(4);
+const LINGER_MAX: Duration = Duration::from_millis(20);
 /// How long a connection is kept after an INSERT, where clients are known to follow it with `lastval`.
 const LASTVAL_LINGER: Duration = Duration::from_millis(50);
 
@@ -159,7 +159,8 @@ impl Attachment<'_> {
         }
         (session.trace.is_touched, self.exchange.observed) = (false, Default::default());
         (self.uninspected_since, self.is_inspection_due) = (None, false);
-        self.client.handoff_cost = started.elapsed().min(LINGER_MAX / 2);
+        self.client.inspected_at = Instant::now();
+        self.client.handoff_cost = (self.client.inspected_at - started).min(LINGER_MAX / 2);
         self.server.slot.pool.counters.count_transactions(std::mem::take(&mut self.transactions));
         Ok(())
     }

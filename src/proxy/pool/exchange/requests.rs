@@ -53,8 +53,6 @@ struct Message<'a> {
     /// As much of the body as has arrived.
     body: &'a [u8],
     is_whole: bool,
-    /// The type of the next message, if it has arrived.
-    next: Option<u8>,
 }
 
 impl Exchange {
@@ -81,8 +79,8 @@ impl Exchange {
             if !is_complete(tag, length, available) {
                 break;
             }
-            let (body, next) = (&input[at + HEAD..at + available], input.get(at + length).copied());
-            let message = Message { tag, body, is_whole: available == length, next };
+            let body = &input[at + HEAD..at + available];
+            let message = Message { tag, body, is_whole: available == length };
             let action = self.admit(message, session, backend, one_batch, out)?;
             if matches!(action, Action::Wait) {
                 if !self.is_flushed && self.to_server.bytes == 0 {
@@ -274,16 +272,14 @@ impl Exchange {
         Ok(Action::Forward)
     }
 
-    /// Asks for the types of a statement that may be used again after the client has moved.
+    /// Asks for the types of a statement, which may be used again after the client has moved.
     fn record_types(&mut self, message: Message<'_>, out: &mut Vec<u8>) {
         if message.tag != frontend::PARSE || !message.is_whole {
             return;
         }
         let name = significant(split_cstring(message.body).0);
-        if !name.is_empty() || message.next != Some(frontend::BIND) {
-            out.extend(statement_message(frontend::DESCRIBE, name));
-            self.push(Request::Record(name.into()));
-        }
+        out.extend(statement_message(frontend::DESCRIBE, name));
+        self.push(Request::Record(name.into()));
     }
 
     /// Prepares those of the referenced statements that the backend lacks. Returns whether the client has to wait.

@@ -181,6 +181,12 @@ async fn a_statement_means_what_it_meant_at_its_parse() {
         let routine = error.as_db_error().and_then(|error| error.routine());
         assert_eq!((told(&error).0.as_str(), routine), ("0A000", Some("RevalidateCachedQuery")));
     }
+    let mut bare = sessions::Bare::enter(pooled.port).await;
+    let run = [sessions::BIND, sessions::EXECUTE, sessions::SYNC];
+    assert_eq!(bare.ask(&[&[(b'P', &b"\0TABLE r\0\0\0"[..])], &run[..]].concat()).await, "");
+    pooled.client("ALTER TABLE r ADD b int").await;
+    assert_eq!(bare.ask(&run).await, "0A000", "the unnamed statement too");
+
     let listed = "SELECT string_agg(parameter_types::text, ' ') FROM pg_prepared_statements";
     drop(all);
     assert_eq!(answer(&old, listed).await, "{date}");
