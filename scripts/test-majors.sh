@@ -13,17 +13,20 @@ cd "$root"
 bound() { sed -n "s/^pub const $1: u32 = \([0-9]*\);/\1/p" src/postgres/binaries.rs; }
 
 # Everything that starts a server.
-tests='test(/^(cluster|driver|guard::postgres|postgres|python)::/)'
+tests='test(/^(cluster|driver|guard::postgres|postgres|python|pool_isolation|pool_leaving|pool_logins)::/)'
 conformance=yes
 if [ "${1:-}" = --short ]; then
   shift
   conformance=
-  # Bootstrap, switchover, failover with a rewind, copies, settings.
+  # Bootstrap, switchover, failover with a rewind, copies, settings, and the proxy's catalog queries.
   tests='test(=cluster::bootstrap::a_new_cluster_is_complete)
     or test(=cluster::switchovers::there_and_back_under_load)
     or test(=cluster::takeovers::a_diverged_primary_is_rewound)
     or test(=cluster::jobs::members_are_restarted_reloaded_and_copied_anew)
-    or test(=driver::settings::what_no_start_survives_is_never_written)'
+    or test(=driver::settings::what_no_start_survives_is_never_written)
+    or test(=pool_isolation::what_a_trigger_leaves_stays_with_its_client)
+    or test(=pool_logins::a_new_login_gets_what_a_direct_login_gets)
+    or test(=reads::what_only_the_primary_knows_is_answered_by_the_primary)'
   short=yes
 fi
 
@@ -60,7 +63,7 @@ for dir in "${found[@]}"; do
   export PGBIN=$dir
   # The packages of `make test`: with fewer, cargo would compile them again.
   cargo nextest run --locked --profile "${NEXTEST_PROFILE:-default}" --workspace \
-    --exclude quorate-model --exclude quorate-sim --exclude quorate-world --test it -E "$tests" ||
+    --exclude quorate-model --exclude quorate-sim --exclude quorate-world --test it --test real -E "$tests" ||
     failed+=("$version")
   [ -z "$conformance" ] || cargo nextest run --locked --profile "${NEXTEST_PROFILE:-default}" \
     -p quorate-world --test conformance -E 'test(/^real::/)' || failed+=("$version, as a twin of the simulated one")

@@ -16,7 +16,7 @@ const ASK_FOR: Duration = Duration::from_secs(3);
 /// Asks what servers before 14 do not say by themselves, and where a hold on writes comes from. Every name
 /// is qualified: the client may have set `search_path`.
 const QUESTION: &str = "SELECT pg_catalog.pg_is_in_recovery(), s.setting, s.source FROM \
-                        pg_catalog.pg_settings s WHERE s.name OPERATOR(pg_catalog.=) \
+                        pg_catalog.pg_show_all_settings() s WHERE s.name OPERATOR(pg_catalog.=) \
                         'default_transaction_read_only'";
 
 /// What a server is.

@@ -105,6 +105,9 @@ impl Postgres {
         let hba = "local all all trust\nhost all app all scram-sha-256\nhost all postgres all trust\n\
                    host replication all all trust\n";
         std::fs::write(dir.join("pg_hba.conf"), hba).expect("pg_hba.conf");
+        // Before PostgreSQL 14 the default is MD5.
+        let encryption = "password_encryption = 'scram-sha-256'\n";
+        std::fs::write(dir.join("postgresql.auto.conf"), encryption).expect("a setting");
         let primary = Postgres { port, name: "a", dir, _root: root };
         primary.start();
         let make = format!(
