@@ -15,12 +15,13 @@
 pub mod due;
 mod heal;
 mod judge;
+mod place;
+mod restorable;
+mod settings;
 mod take;
 mod tidy;
 
-use std::collections::BTreeSet;
 use std::convert::Infallible;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -28,7 +29,7 @@ use futures_util::future::BoxFuture;
 use quorate_domain::backup::{Coverage, Note};
 use quorate_domain::types::{Lsn, Timeline, WallMillis};
 use quorate_host::small_file;
-use quorate_postgres::connect::{self, Target};
+use quorate_postgres::connect;
 use quorate_postgres::sql::Session;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
@@ -36,11 +37,13 @@ use tracing::{debug, info, warn};
 
 use self::heal::Healer;
 use self::judge::Survey;
+pub use self::place::{Place, place};
+pub use self::settings::{Member, Plan};
 pub use self::take::{Work, log_arrives, take};
 use self::tidy::Tidier;
-use crate::log::{self, Mark, Reach, Shipper, Source, now};
-use crate::retention::{self, Rules};
-use crate::{Error, Keys, Owner, Seal, Sites, trial};
+use crate::log::{self, Mark, Shipper, Source, now};
+use crate::retention::Rules;
+use crate::{Error, Sites};
 
 /// The log that was flushed is sent so often.
 const TICK: Duration = Duration::from_secs(1);
@@ -61,42 +64,6 @@ const SAY: Duration = Duration::from_secs(5);
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 
-/// One member, and whose it is.
-#[derive(Debug, Clone)]
-pub struct Member {
-    /// Its name.
-    pub name: String,
-    /// The name of its cluster.
-    pub cluster: String,
-    /// The name of the control plane.
-    pub control_plane: String,
-    /// Its data directory.
-    pub data: PathBuf,
-    /// Its server.
-    pub server: Target,
-    /// The secrets of the control plane, the newest first.
-    pub secrets: Vec<String>,
-    /// Where its agent reads what is known.
-    pub note: PathBuf,
-}
-
-/// When, and how much.
-#[derive(Debug, Clone)]
-pub struct Plan {
-    /// Time between two base backups; `None` for none but those that somebody orders.
-    pub every: Option<Duration>,
-    /// How far back every moment can be reached.
-    pub window: Duration,
-    /// Time between two restores that are tried; `None` for none but those that somebody orders.
-    pub verify: Option<Duration>,
-    /// Most of the log that is kept for sites that are away.
-    pub log_bytes_max: Option<u64>,
-    /// Bytes that a base backup reads in a second, at most.
-    pub bytes_per_second: Option<u64>,
-    /// Threads of a base backup.
-    pub threads: usize,
-}
-
 /// Tries to restore the newest backup, and says at the sites what came of it. An error is why it could not be tried on
 /// this machine: it says nothing of the backup.
 pub type Try = Arc<dyn Fn(Member, Place) -> BoxFuture<'static, Result<(), String>> + Send + Sync>;
@@ -111,96 +78,6 @@ enum Trouble {
     Site(#[from] Error),
     #[error("PostgreSQL does not answer: {0}")]
     Server(#[from] connect::Error),
-}
-
-/// The place of a cluster's backups, and what opens them.
-#[derive(Debug, Clone)]
-pub struct Place {
-    /// Names begin below the cluster there.
-    pub sites: Sites,
-    /// Closes and opens.
-    pub seal: Seal,
-    /// The keys themselves.
-    pub keys: Keys,
-}
-
-impl Place {
-    /// The place of the cluster that this server is of. It is claimed for the cluster.
-    ///
-    /// # Errors
-    /// It belongs to somebody else, or does not answer, or has another key.
-    pub async fn of(member: &Member, system: &str, sites: &Sites) -> Result<Self, Error> {
-        let owner = Owner {
-            cluster: member.cluster.clone(),
-            system: system.to_owned(),
-            control_plane: member.control_plane.clone(),
-        };
-        let sites = sites.below(&format!("{}/{system}", member.cluster)).claim(owner).await?;
-        let secrets: Vec<_> = member.secrets.iter().map(String::as_bytes).collect();
-        let keys = Keys::open(&sites, &secrets).await?;
-        Ok(Self { seal: keys.seal(), sites, keys })
-    }
-
-    /// The same by the sites that are there: see [`Sites::available`].
-    fn available(&self) -> Self {
-        Self { sites: self.sites.available(), ..self.clone() }
-    }
-
-    /// What can be reached by the newest log; `None` if there is none.
-    ///
-    /// # Errors
-    /// Not every site answers.
-    pub async fn reach(&self) -> Result<Option<Reach>, Error> {
-        for timeline in log::timelines(&self.sites).await?.into_iter().rev() {
-            if let Some(reach) = self.reach_of(timeline).await? {
-                return Ok(Some(reach));
-            }
-        }
-        Ok(None)
-    }
-
-    /// The same by the log of this timeline.
-    ///
-    /// # Errors
-    /// Not every site answers.
-    pub async fn reach_of(&self, timeline: Timeline) -> Result<Option<Reach>, Error> {
-        Reach::of(&self.sites, &self.seal, timeline).await
-    }
-
-    /// All that can be reached on the way to this timeline or to the newest, also before gaps: the newest first.
-    ///
-    /// # Errors
-    /// Not every site answers.
-    pub async fn reaches(&self, timeline: Option<Timeline>) -> Result<Vec<Reach>, Error> {
-        let timelines = match timeline {
-            Some(timeline) => [timeline].into(),
-            None => log::timelines(&self.sites).await?,
-        };
-        for timeline in timelines.into_iter().rev() {
-            let all = Reach::all(&self.sites, &self.seal, timeline).await?;
-            if !all.is_empty() {
-                return Ok(all);
-            }
-        }
-        Ok(Vec::new())
-    }
-
-    /// Backups that a restore does better without: their last trial has failed, or they are about to be removed. What is
-    /// not known of that is no reason not to restore.
-    pub async fn doubted(&self) -> BTreeSet<String> {
-        let trials = trial::read(&self.sites, &self.seal).await.unwrap_or_default();
-        let marks =
-            retention::marked(&self.sites.available(), &self.seal).await.unwrap_or_default();
-        let marked = marks.keys().filter_map(|name| name.strip_prefix("backup/"));
-        marked.map(str::to_owned).chain(trial::failed(&trials)).collect()
-    }
-
-    #[cfg(test)]
-    async fn in_directory(dir: &std::path::Path) -> Self {
-        let sites = Sites::directory(dir).unwrap();
-        let keys = Keys::open(&sites, &[b"secret"]).await.unwrap();
-        Self { seal: keys.seal(), sites, keys }
-    }
 }
 
 /// What the server says of itself.
@@ -481,17 +358,4 @@ fn is_news(old: &Note, new: &Note) -> bool {
     let coverage = Coverage { until: old.coverage.until, ..new.coverage.clone() };
     let later = u128::from(until(new).saturating_sub(until(old)));
     later >= SAY.as_millis() || Note { coverage, ..new.clone() } != *old
-}
-
-/// The place of a member's cluster, as its server says which that is.
-///
-/// # Errors
-/// The server does not answer, or the place is not to be had.
-pub async fn place(member: &Member, sites: &Sites) -> Result<Place, Error> {
-    let mut session = Session::new(member.server.clone(), ANSWER);
-    let ask = "SELECT system_identifier::text AS system FROM pg_control_system()";
-    let lost =
-        |error: connect::Error| Error::Refused(format!("PostgreSQL does not answer: {error}"));
-    let row = session.row(ask).await.map_err(lost)?;
-    Place::of(member, row.text("system").map_err(lost)?, sites).await
 }

@@ -3,27 +3,25 @@
 //! It works on the machine where it runs, by the section `[backup]` of a file there, and needs no control plane: that
 //! may be what was lost.
 
+mod key;
+mod list;
+mod verify;
+
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use quorate_backup::base::{Backups, Summary};
 use quorate_backup::keep::{self, Place};
-use quorate_backup::restore::windows;
-use quorate_backup::trial::{self, Trial};
 use quorate_backup::{Keys, Sites};
-use serde::Serialize;
 
 use super::failure::Failure;
 use super::output::{self, Format, bytes};
 use super::progress::Progress;
 use super::ps::CONFIG;
 use super::resume::{self, ResumeArgs};
-use super::table::{Column, Screen, Text, Tone, render};
 use crate::backups;
-use crate::backups::trial::{Ground, Steps};
 use crate::config::{Backup, BackupHost, Config, Secret};
 use crate::small_file;
 
@@ -169,28 +167,6 @@ impl Known {
     }
 }
 
-/// What is shown of the backups of a cluster.
-#[derive(Debug, Serialize)]
-struct Shown {
-    cluster: String,
-    system: String,
-    /// The first and the last moment that can be restored.
-    from_unix_ms: Option<u64>,
-    to_unix_ms: Option<u64>,
-    /// What else can be, before gaps in the log: the newest first.
-    before_gaps: Vec<Earlier>,
-    backups: Vec<Summary>,
-    /// The restores that were tried last, the newest last.
-    trials: Vec<Trial>,
-    unreadable: Vec<String>,
-}
-
-#[derive(Debug, Serialize)]
-struct Earlier {
-    from_unix_ms: u64,
-    to_unix_ms: u64,
-}
-
 pub(super) async fn run(
     args: &BackupArgs,
     cluster: Option<&str>,
@@ -198,87 +174,12 @@ pub(super) async fn run(
 ) -> Result<(), Failure> {
     let known = args.file.read()?;
     match &args.command {
-        Order::List => list(&known, cluster, format).await,
+        Order::List => list::list(&known, cluster, format).await,
         Order::Now { fast } => now(&known, cluster, *fast, format).await,
-        Order::Verify { whole } => verify(&known, cluster, *whole, format).await,
+        Order::Verify { whole } => verify::verify(&known, cluster, *whole, format).await,
         Order::Resume(args) => resume::run(args, &known, cluster, format).await,
-        Order::Key => key(&known, cluster).await,
+        Order::Key => key::key(&known, cluster).await,
     }
-}
-
-async fn list(known: &Known, cluster: Option<&str>, format: Format) -> Result<(), Failure> {
-    let mut all = Vec::new();
-    for (cluster, system) in known.places(cluster).await? {
-        let place = known.open(&cluster, &system).await?;
-        let found = Backups::read(&place.sites, &place.seal).await.map_err(failed)?;
-        let log = place.reaches(None).await.map_err(failed)?;
-        let (earlier, last): (Vec<_>, Vec<_>) =
-            windows(&found.readable, &log).partition(|(_, reach)| reach.is_cut);
-        let window = last.first().map(|(window, _)| *window);
-        let earlier = earlier.iter().map(|(window, _)| window.times);
-        all.push(Shown {
-            cluster,
-            system,
-            from_unix_ms: window.map(|window| window.times.0.0),
-            to_unix_ms: window.map(|window| window.times.1.0),
-            before_gaps: earlier
-                .map(|(from, to)| Earlier { from_unix_ms: from.0, to_unix_ms: to.0 })
-                .collect(),
-            backups: found.readable,
-            trials: trial::read(&place.sites, &place.seal).await.map_err(failed)?,
-            unreadable: found.unreadable.iter().map(ToString::to_string).collect(),
-        });
-    }
-    output::value(format, &all, || match all.is_empty() {
-        true => "there are no backups yet\n".to_owned(),
-        false => all.iter().map(shown).collect::<Vec<_>>().join("\n"),
-    })
-}
-
-const COLUMNS: [Column; 6] = [
-    Column::new("BACKUP"),
-    Column::new("ENDED"),
-    Column::new("SIZE").right(),
-    Column::new("NEW").right().spare(1),
-    Column::new("OF").spare(2),
-    Column::new("VERIFIED"),
-];
-
-/// Whether a backup was restored on trial, and what came of it.
-fn verified(trials: &[Trial], backup: &Summary) -> Text {
-    match trials.iter().rfind(|trial| trial.backup == backup.id) {
-        _ if !backup.is_good() => Text::toned("DAMAGED", Tone::Bad),
-        None => "-".into(),
-        Some(Trial { damage: None, ended, .. }) => Text::toned(output::time(ended.0), Tone::Good),
-        Some(_) => Text::toned("FAILED", Tone::Bad),
-    }
-}
-
-fn shown(of: &Shown) -> String {
-    let time = output::time;
-    let span = |from, to| format!("from {} to {}", time(from), time(to));
-    let last = of.from_unix_ms.zip(of.to_unix_ms).map(|(from, to)| span(from, to));
-    let earlier = of.before_gaps.iter().map(|one| span(one.from_unix_ms, one.to_unix_ms));
-    let earlier = earlier.map(|span| format!("{span}, where the log has a gap"));
-    let window = match last.into_iter().chain(earlier).reduce(|a, b| format!("{a}, and {b}")) {
-        Some(spans) => format!("can be restored {spans}"),
-        None => "cannot be restored: there is no base backup with its log".to_owned(),
-    };
-    let row = |backup: &Summary| -> Vec<Text> {
-        vec![
-            backup.id.clone().into(),
-            time(backup.ended.0).into(),
-            bytes(backup.data_bytes).into(),
-            bytes(backup.new_bytes).into(),
-            if backup.standby { "standby" } else { "primary" }.into(),
-            verified(&of.trials, backup),
-        ]
-    };
-    let rows: Vec<_> = of.backups.iter().map(row).collect();
-    let table = render(&COLUMNS, &rows, Screen::stdout());
-    let wrong = of.backups.iter().filter_map(Summary::damage).chain(of.unreadable.clone());
-    let wrong: String = wrong.map(|why| why + "\n").collect();
-    format!("{} {window} (system {})\n{table}{wrong}", of.cluster, of.system)
 }
 
 /// The member of this node that is meant.
@@ -328,41 +229,6 @@ async fn now(
     })
 }
 
-async fn verify(
-    known: &Known,
-    cluster: Option<&str>,
-    whole: bool,
-    format: Format,
-) -> Result<(), Failure> {
-    let member = member(known, cluster)?;
-    let of = known.node.iter().flat_map(|node| node.members.iter().map(move |of| (node, of)));
-    let mut of = of
-        .filter(|(_, of)| of.name.as_str() == member.name && of.cluster.as_str() == member.cluster);
-    let Some((node, settings)) = of.next() else { return Err(failed("the member is gone")) };
-    let ground = Ground::of(settings, node, &known.backup);
-    let place = keep::place(&member, &known.sites).await.map_err(failed)?;
-    let steps = Steps::default();
-    let tried = backups::trial::verify(&member, &place, &ground, whole, &steps);
-    let trial = watched(tried, format, || steps.said()).await.map_err(failed)?;
-    output::value(format, &trial, || match &trial.damage {
-        None => {
-            let checked: String = trial.checked.iter().map(|what| format!(", {what}")).collect();
-            format!(
-                "backup {} is good: all its files, the log to {}{checked}\n",
-                trial.backup, trial.until.1
-            )
-        }
-        Some(_) => String::new(),
-    })?;
-    match trial.damage {
-        None => Ok(()),
-        Some(damage) => Err(Failure::refused(
-            format!("backup {} cannot be trusted: {damage}", trial.backup),
-            "a base backup is taken anew by itself; `hactl backup now` does it at once",
-        )),
-    }
-}
-
 /// Shows how far something is until it ends.
 pub(super) async fn watched<T>(
     work: impl Future<Output = T>,
@@ -389,20 +255,6 @@ pub(super) fn files(progress: &quorate_backup::base::Progress) -> String {
         0 => "PostgreSQL begins".to_owned(),
         total => format!("files: {}% of {}", done * 100 / total, bytes(total)),
     }
-}
-
-async fn key(known: &Known, cluster: Option<&str>) -> Result<(), Failure> {
-    let places = known.places(cluster).await?;
-    if places.is_empty() {
-        return Err(failed("there are no backups yet, and so no key"));
-    }
-    for (cluster, system) in places {
-        let place = known.open(&cluster, &system).await?;
-        let text = place.keys.export(&place.sites).await.map_err(failed)?;
-        output::note(&format!("The key of {cluster} (system {system}):"))?;
-        output::line(text)?;
-    }
-    output::note("Print it, and keep it where no node is: whoever has it can read the backups.")
 }
 
 /// Whether a path is the data directory of a member of this node.

@@ -172,7 +172,7 @@ pub(super) async fn run(
     output::value(format, &restored, || {
         format!(
             "{} is ready: a server that was shut down in order. Start it to look at the data, or see the manual \
-             (backup.md) for how a cluster is made of it\n",
+             (restore.md) for how a cluster is made of it\n",
             restored.into.display()
         )
     })

@@ -190,7 +190,8 @@ fn every_key_of_the_configuration_is_in_the_reference() {
         lists.map(|(_, keys)| keys.trim_end_matches('.').split(", ").collect()).collect();
     assert_eq!(known.len(), SECTIONS.len(), "{refused}");
     // The keys of the proxy and of backups have tables of their own.
-    let reference = ["reference.md", "routing.md", "pooling.md", "backup.md"].map(page).concat();
+    let pages = ["reference.md", "routing.md", "pooling.md", "backup.md", "backup-stores.md"];
+    let reference = pages.map(page).concat();
     let sections = [
         "tls",
         "cluster",

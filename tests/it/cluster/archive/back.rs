@@ -94,7 +94,7 @@ async fn hactl(cluster: &Cluster, line: &str) {
 }
 
 fn manual() -> String {
-    let manual = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/backup.md");
+    let manual = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/backup-tools.md");
     std::fs::read_to_string(manual).expect("the manual")
 }
 

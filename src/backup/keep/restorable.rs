@@ -1,0 +1,60 @@
+//! The WAL ranges and backups of a cluster that a restore can use.
+
+use std::collections::BTreeSet;
+
+use quorate_domain::types::Timeline;
+
+use super::Place;
+use crate::log::{self, Reach};
+use crate::{Error, retention, trial};
+
+impl Place {
+    /// What can be reached by the newest log; `None` if there is none.
+    ///
+    /// # Errors
+    /// Not every site answers.
+    pub async fn reach(&self) -> Result<Option<Reach>, Error> {
+        for timeline in log::timelines(&self.sites).await?.into_iter().rev() {
+            if let Some(reach) = self.reach_of(timeline).await? {
+                return Ok(Some(reach));
+            }
+        }
+        Ok(None)
+    }
+
+    /// The same by the log of this timeline.
+    ///
+    /// # Errors
+    /// Not every site answers.
+    pub async fn reach_of(&self, timeline: Timeline) -> Result<Option<Reach>, Error> {
+        Reach::of(&self.sites, &self.seal, timeline).await
+    }
+
+    /// All that can be reached on the way to this timeline or to the newest, also before gaps: the newest first.
+    ///
+    /// # Errors
+    /// Not every site answers.
+    pub async fn reaches(&self, timeline: Option<Timeline>) -> Result<Vec<Reach>, Error> {
+        let timelines = match timeline {
+            Some(timeline) => [timeline].into(),
+            None => log::timelines(&self.sites).await?,
+        };
+        for timeline in timelines.into_iter().rev() {
+            let all = Reach::all(&self.sites, &self.seal, timeline).await?;
+            if !all.is_empty() {
+                return Ok(all);
+            }
+        }
+        Ok(Vec::new())
+    }
+
+    /// Backups that a restore does better without: their last trial has failed, or they are about to be removed. What is
+    /// not known of that is no reason not to restore.
+    pub async fn doubted(&self) -> BTreeSet<String> {
+        let trials = trial::read(&self.sites, &self.seal).await.unwrap_or_default();
+        let marks =
+            retention::marked(&self.sites.available(), &self.seal).await.unwrap_or_default();
+        let marked = marks.keys().filter_map(|name| name.strip_prefix("backup/"));
+        marked.map(str::to_owned).chain(trial::failed(&trials)).collect()
+    }
+}
