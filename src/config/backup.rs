@@ -1,6 +1,7 @@
 //! The section `[backup]`: in the file of a node, or in one of its own on a host that only restores.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use toml::Table;
 
@@ -15,6 +16,8 @@ pub struct Backup {
     pub sites: Vec<Place>,
     /// How many of them have to have something before it counts as written.
     pub write_sites: usize,
+    /// Time between two WAL uploads while clients write.
+    pub archive_interval: Duration,
     /// Time between two base backups; `None` for none but those that somebody orders.
     pub every_hours: Option<u64>,
     /// How far back every moment can be reached.
@@ -98,6 +101,7 @@ pub(super) fn read(mut s: Section, base: &Path, problems: &mut Vec<Problem>) -> 
     }
     let count = u64::try_from(sections.len()).unwrap_or(1).max(1);
     let write_sites = s.number_or("write_sites", 1..=count, 1);
+    let archive_interval_ms = s.number_or("archive_interval_ms", 100..=3_600_000, 1000);
     let every_hours = s.number_or("every_hours", 0..=8760, 24);
     let keep_days = s.number_or("keep_days", 1..=36_500, 14);
     let log_bytes_max = s.number("log_bytes_max", (1 << 26)..=i64::MAX as u64);
@@ -123,6 +127,7 @@ pub(super) fn read(mut s: Section, base: &Path, problems: &mut Vec<Problem>) -> 
     clean.then(|| Backup {
         sites,
         write_sites: number(write_sites),
+        archive_interval: Duration::from_millis(archive_interval_ms),
         every_hours: Some(every_hours).filter(|hours| *hours > 0),
         keep_days,
         log_bytes_max,
@@ -200,6 +205,7 @@ mod tests {
     fn a_directory_is_enough() {
         let backup = parse("[[site]]\naddress = \"/backup\"\n").unwrap();
         assert_eq!((backup.every_hours, backup.keep_days, backup.write_sites), (Some(24), 14, 1));
+        assert_eq!(backup.archive_interval, Duration::from_secs(1));
         let backup = parse("every_hours = 0\n[[site]]\naddress = \"/backup\"\n").unwrap();
         assert_eq!((backup.every_hours, backup.verify_days), (None, Some(7)));
         let other = parse("command = \"pgbackrest backup\"\n").unwrap();
@@ -217,6 +223,7 @@ mod tests {
             ("restore_log_command = \"x %f %p\"\n", "backup.restore_files_command"),
             ("restore_files_command = \"x\"\nrestore_log_command = \"x %f\"\n", "lacks %f or %p"),
             ("write_sites = 2\n[[site]]\naddress = \"/backup\"\n", "backup.write_sites"),
+            ("archive_interval_ms = 0\n[[site]]\naddress = \"/b\"\n", "backup.archive_interval_ms"),
             ("keep_day = 3\n[[site]]\naddress = \"/backup\"\n", "keep_days"),
             ("[[site]]\naddress = \"ftp://x\"\n", "ftp://x"),
             ("[[site]]\naddress = \"/b\"\n[[site]]\naddress = \"/b\"\n", "one place"),
