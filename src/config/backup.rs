@@ -101,7 +101,7 @@ pub(super) fn read(mut s: Section, base: &Path, problems: &mut Vec<Problem>) -> 
     }
     let count = u64::try_from(sections.len()).unwrap_or(1).max(1);
     let write_sites = s.number_or("write_sites", 1..=count, 1);
-    let archive_interval_ms = s.number_or("archive_interval_ms", 100..=3_600_000, 1000);
+    let archive_interval_ms = s.number_or("archive_interval_ms", 100..=60_000, 1000);
     let every_hours = s.number_or("every_hours", 0..=8760, 24);
     let keep_days = s.number_or("keep_days", 1..=36_500, 14);
     let log_bytes_max = s.number("log_bytes_max", (1 << 26)..=i64::MAX as u64);

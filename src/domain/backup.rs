@@ -56,6 +56,10 @@ pub struct Coverage {
     /// The operator's own command, where there is one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub command: Option<Ran>,
+    /// Changes whenever a member asks the primary to archive its pending WAL and all members to read the repositories
+    /// again. `None` if a member's version does not take part: it relies on continuous archiving and on polling.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub refresh_token: Option<u64>,
 }
 
 /// What a command of the operator's for base backups did, as a member knows.
@@ -93,7 +97,11 @@ impl Coverage {
             since: commands().filter_map(|ran| ran.since).max(),
             problem: commands().find_map(|ran| ran.problem.clone()),
         });
+        // A sum changes with every member's token, whatever their clocks say.
+        let mut tokens = all.iter().filter(|one| one.is_ours()).map(|one| one.refresh_token);
+        let refresh_token = tokens.try_fold(0_u64, |sum, token| Some(sum.wrapping_add(token?)));
         Some(Self {
+            refresh_token,
             command,
             until: sent.until,
             sites_away: sent.sites_away,
@@ -191,6 +199,16 @@ mod tests {
         let expected = Coverage { sites_away: 1, verified, ..word(7, 2, 90) };
         assert_eq!(all, Some(expected));
         assert_eq!(Coverage::of_all([&silent]), None);
+    }
+
+    #[test]
+    fn the_refresh_token_follows_every_member_and_needs_all() {
+        let token = |tokens: [Option<u64>; 2]| {
+            let members = tokens.map(|refresh_token| Coverage { refresh_token, ..word(5, 1, 9) });
+            Coverage::of_all(&members).unwrap().refresh_token
+        };
+        assert_ne!(token([Some(90), Some(1)]), token([Some(90), Some(2)]));
+        assert_eq!(token([Some(90), None]), None);
     }
 
     #[test]
