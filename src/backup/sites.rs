@@ -7,6 +7,7 @@
 //!   site     one site: requests with deadlines, and what it lacks
 //!   owner    whose place it is
 //!   heal     what one lacks is copied from another
+//!   selection  single repositories, their outages and their damage
 //! ```
 //!
 //! Every site is written at once, and as many as `write_sites` says are enough to go on. Reads take the first
@@ -17,6 +18,7 @@
 
 mod heal;
 mod owner;
+mod selection;
 #[cfg(test)]
 mod simulation;
 mod site;
@@ -43,6 +45,7 @@ use owner::Claim;
 pub use owner::Owner;
 use quorate_config::place;
 pub use quorate_config::place::{Place, problems};
+use selection::Observed;
 use site::Site;
 use trouble::{Cause, Trouble};
 
@@ -91,6 +94,10 @@ pub struct Sites {
     hurried: bool,
     /// Whose place it has to be before anything is written.
     claim: Option<Arc<Claim>>,
+    /// Set for a selection of the repositories, which must not be written to.
+    read_only: bool,
+    /// One entry for each of `sites`.
+    observed: Arc<[Observed]>,
 }
 
 /// The pauses between tries, until patience ends.
@@ -148,6 +155,8 @@ impl Sites {
             spares_absent: false,
             hurried: false,
             claim: None,
+            read_only: false,
+            observed: places.iter().map(|_| Observed::default()).collect(),
         })
     }
 
@@ -203,7 +212,8 @@ impl Sites {
     /// Why a site is not even asked, in a hurry and where `enough` others are there.
     fn leaves(&self, site: &Site, enough: usize) -> Option<Trouble> {
         let others = || self.sites.iter().filter(|other| !self.rests(other)).count();
-        (self.hurried && site.is_late() && others() >= enough).then(|| Self::silent(site))
+        let is_left = self.hurried && site.is_late() || self.is_skipped(site);
+        (is_left && others() >= enough).then(|| Self::silent(site))
     }
 
     fn silent(site: &Site) -> Trouble {
@@ -279,6 +289,7 @@ impl Sites {
     /// # Errors
     /// Too few sites have it, or one has another content by this name.
     pub async fn create(&self, name: &str, content: Bytes) -> Result<(), Error> {
+        self.ensure_writable()?;
         let name = &self.full(name);
         let awake = self.sites.iter().filter(|site| !site.rests()).count();
         let done = &AtomicUsize::new(0);
@@ -385,7 +396,10 @@ impl Sites {
         open: impl Fn(Bytes) -> Result<T, Error>,
     ) -> Result<Option<T>, Error> {
         let full = &self.full(name);
+        // Stores reject an empty range, which callers compute for an object truncated to nothing.
+        let requested = range.clone().filter(|range| !range.is_empty());
         let whole = |content: Bytes| match &range {
+            Some(range) if range.is_empty() => open(Bytes::new()),
             Some(range) if content.len() as u64 != range.end.saturating_sub(range.start) => {
                 Err(Error::Damaged {
                     name: name.to_owned(),
@@ -396,8 +410,7 @@ impl Sites {
         };
         let mut tries = Tries::new(self.patience);
         loop {
-            let (mut lacking, mut damaged, mut failed, mut lasting) =
-                (Vec::new(), None, Vec::new(), true);
+            let (mut lacking, mut damaged, mut failed) = (Vec::new(), None, Vec::new());
             // Those that work first.
             let (awake, resting): (Vec<_>, Vec<_>) =
                 self.sites.iter().partition(|site| !self.rests(site));
@@ -405,12 +418,17 @@ impl Sites {
                 if self.spares(site) && !lacking.is_empty() {
                     continue;
                 }
-                match site.get(full, range.clone()).await {
+                let answer = match self.is_skipped(site) {
+                    true => Err(Self::silent(site)),
+                    false => site.get(full, requested.clone()).await,
+                };
+                match answer {
                     Ok(Some(content)) => match whole(content) {
                         Ok(found) => {
-                            lacking
-                                .iter()
-                                .for_each(|(site, bad): &(&Site, bool)| site.lacks(full, *bad));
+                            for &(site, is_damaged) in &lacking {
+                                self.record_damage(site, name);
+                                site.lacks(full, is_damaged);
+                            }
                             return Ok(Some(found));
                         }
                         Err(error) => {
@@ -421,11 +439,13 @@ impl Sites {
                     Ok(None) => lacking.push((site, false)),
                     Err(_) if without(Mutant::ErrorIsMissing) => {}
                     Err(trouble) => {
-                        lasting &= trouble.cause == Cause::Lasting;
                         failed.push((site, trouble));
                     }
                 }
             }
+            let lasting = failed
+                .iter()
+                .all(|(site, trouble)| trouble.cause == Cause::Lasting || self.is_down(site));
             let failed = failed.iter().find(|(site, _)| !self.spares(site) || lacking.is_empty());
             match (failed.map(|(site, trouble)| Self::failed(site, trouble)), damaged) {
                 (None, None) => return Ok(None),
@@ -508,6 +528,7 @@ impl Sites {
         names: &[String],
         may: impl Fn(&Site) -> bool,
     ) -> Result<(), Error> {
+        self.ensure_writable()?;
         let may = &may;
         let names: &Vec<_> = &names.iter().map(|name| self.full(name)).collect();
         for site in self.sites.iter() {
@@ -532,13 +553,17 @@ impl Sites {
         let until = |site: &'a Site| async move {
             let mut tries = Tries::new(self.patience);
             loop {
-                if self.spares(site) {
+                if self.spares(site) || self.is_skipped(site) {
                     return Err(Self::failed(site, &Self::silent(site)));
                 }
                 match ask(site).await {
                     Ok(answer) => return Ok(answer),
                     Err(_) if self.spares(site) => {}
-                    Err(trouble) if trouble.cause == Cause::Lasting || !tries.again().await => {
+                    Err(trouble)
+                        if trouble.cause == Cause::Lasting
+                            || self.is_down(site)
+                            || !tries.again().await =>
+                    {
                         return Err(Self::failed(site, &trouble));
                     }
                     Err(_) => {}
@@ -572,9 +597,7 @@ impl Sites {
                 }
             }
             if !places.is_empty() {
-                let needed = self.needed.min(places.len());
-                let (base, patience) = (self.base.clone(), self.patience);
-                return Ok((Self { base, patience, ..Self::open(&places, needed)? }, errors));
+                return Ok((self.subset(&places)?, errors));
             }
             if lasting || !tries.again().await {
                 return Err(errors.swap_remove(0));

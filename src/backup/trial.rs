@@ -45,6 +45,20 @@ pub struct Trial {
 }
 
 impl Trial {
+    /// A successful test restore of `backup`.
+    #[cfg(test)]
+    pub(crate) fn passed(backup: &str, ended: WallMillis) -> Self {
+        Self {
+            backup: backup.to_owned(),
+            member: "a".to_owned(),
+            began: ended,
+            ended,
+            until: (Timeline(1), Lsn(7)),
+            checked: Vec::new(),
+            damage: None,
+        }
+    }
+
     /// Tells all members.
     ///
     /// # Errors
@@ -163,15 +177,8 @@ mod tests {
     const EVERY: Duration = Duration::from_millis(100);
 
     fn trial(at: u64, damage: Option<&str>) -> Trial {
-        Trial {
-            backup: format!("b{at}"),
-            member: "a".to_owned(),
-            began: WallMillis(at),
-            ended: WallMillis(at + 5),
-            until: (Timeline(1), Lsn(7)),
-            checked: Vec::new(),
-            damage: damage.map(str::to_owned),
-        }
+        let passed = Trial::passed(&format!("b{at}"), WallMillis(at + 5));
+        Trial { began: WallMillis(at), damage: damage.map(str::to_owned), ..passed }
     }
 
     fn backup(at: u64) -> Summary {

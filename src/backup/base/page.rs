@@ -50,11 +50,13 @@ pub fn lsn(page: &[u8; BLOCK]) -> Lsn {
     Lsn(u64::from(half(0)) << 32 | u64::from(half(4)))
 }
 
-/// Whether a page has the checksum that it should have as block `number` of its relation. One that was never
-/// written to has none.
+/// Whether a page has the checksum that it should have as block `number` of its relation. A new
+/// page has none, and PostgreSQL accepts it only if all of it is zero (`PageIsVerified`).
 pub fn is_good(page: &[u8; BLOCK], number: u32) -> bool {
-    let upper = u16::from_ne_bytes([page[14], page[15]]);
-    upper == 0 || checksum(page, number) == u16::from_ne_bytes([page[8], page[9]])
+    match u16::from_ne_bytes([page[14], page[15]]) {
+        0 => *page == [0; BLOCK],
+        _ => checksum(page, number) == u16::from_ne_bytes([page[8], page[9]]),
+    }
 }
 
 fn checksum(page: &[u8; BLOCK], number: u32) -> u16 {
@@ -109,6 +111,15 @@ impl<'a> Relation<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_page_is_new_only_if_all_of_it_is_zero() {
+        let mut page = [0; BLOCK];
+        assert!(is_good(&page, 7));
+        // A disk has zeroed the first sector of a page that was in use.
+        page[BLOCK - 1] = 1;
+        assert!(!is_good(&page, 7));
+    }
 
     #[test]
     fn names_of_relations_are_known() {
