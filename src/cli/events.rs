@@ -8,8 +8,8 @@ use serde::Serialize;
 
 use super::failure::Failure;
 use super::output::{self, Format, time};
-use super::since::{When, when};
 use super::table::{Column, Screen, Text, render};
+use super::when::{When, when};
 use super::{Context, kinds};
 use crate::client;
 use crate::pb::v1;
@@ -30,8 +30,8 @@ pub(super) struct EventsArgs {
     /// Only events after this number. Each cluster has its own numbers
     #[arg(long, value_name = "ID", conflicts_with = "after")]
     since: Option<u64>,
-    /// Only events after this time: 15m, 2h or 1d ago, or a date in UTC
-    #[arg(long, value_name = "TIME", value_parser = when)]
+    /// Only events after this time: 15m, 2h or 1d ago, or a date and time (UTC unless it has a zone)
+    #[arg(long, value_name = "TIME", value_parser = when, allow_hyphen_values = true)]
     after: Option<When>,
     /// Only events of this kind, such as activated or alarm-raised. May be given more than once
     #[arg(long = "kind", value_name = "KIND", value_parser = kinds::known)]

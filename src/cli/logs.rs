@@ -12,7 +12,7 @@ use tokio::time::{Instant, timeout_at};
 use super::Context;
 use super::failure::Failure;
 use super::output::{self, Format};
-use super::since::{When, when};
+use super::when::{When, when};
 use crate::pb::v1;
 pub(super) use read::all;
 use read::{Reader, Said};
@@ -33,8 +33,8 @@ pub(super) struct LogsArgs {
     /// Keep running, and show what is logged
     #[arg(short, long)]
     follow: bool,
-    /// Only lines from this time on: 15m, 2h or 1d ago, or a date in UTC
-    #[arg(long, value_name = "TIME", value_parser = when)]
+    /// Only lines from this time on: 15m, 2h or 1d ago, or a date and time (UTC unless it has a zone)
+    #[arg(long, value_name = "TIME", value_parser = when, allow_hyphen_values = true)]
     since: Option<When>,
     /// At most so many lines, the last ones. Default: 100, with --since 20000 of each node
     #[arg(

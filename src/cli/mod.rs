@@ -44,7 +44,6 @@ mod rescue;
 mod restore;
 mod resume;
 mod settings;
-mod since;
 mod snapshot;
 mod status;
 mod table;

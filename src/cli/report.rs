@@ -13,7 +13,7 @@ use serde::Serialize;
 use super::Context;
 use super::failure::Failure;
 use super::output::{self, bytes, time};
-use super::since::{When, when};
+use super::when::{When, when};
 use crate::clock::{BootClock, Clock as _};
 use archive::Archive;
 
@@ -26,8 +26,8 @@ pub(super) struct ReportArgs {
     /// The archive; it must not exist. Default: a name with the time, in this directory
     #[arg(value_name = "FILE")]
     file: Option<PathBuf>,
-    /// Logs from this time on: 15m, 2h or 1d ago, or a date in UTC. Default: 1h
-    #[arg(long, value_name = "TIME", value_parser = when)]
+    /// Logs from this time on: 15m, 2h or 1d ago, or a date and time (UTC unless it has a zone). Default: 1h
+    #[arg(long, value_name = "TIME", value_parser = when, allow_hyphen_values = true)]
     since: Option<When>,
     /// Keep statements and data of users in PostgreSQL's logs. They can hold what nobody else may
     /// read

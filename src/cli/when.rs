@@ -1,9 +1,14 @@
-//! Moments and lengths of time, as an operator types them.
+//! The parser for times and durations on the command line.
+
+mod absolute;
+mod zone;
 
 use std::time::Duration;
 
+use jiff::tz::TimeZone;
+use jiff::{Span, SpanRelativeTo};
+
 use crate::clock::{BootClock, Clock as _};
-use crate::domain::calendar::days_since_1970;
 
 const DAY_MS: u64 = 86_400_000;
 
@@ -38,129 +43,241 @@ pub(super) fn length(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// A moment in milliseconds since 1970: `2026-11-23T02:00:00Z`, with another zone such as
-/// `+01:00`, with a blank instead of the T, without seconds; or from now on, `+2h`.
+/// A time in microseconds since 1970, which is PostgreSQL's precision.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Micros(pub(super) u64);
+
+/// A time in milliseconds since 1970.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct When(pub(super) u64);
+
+/// The use of a time, which decides what may be left out of it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    /// A recovery target: the zone is required, and `10m` is in the past.
+    Target,
+    /// A scheduled action: the zone is required, and so is the sign of `+2h`.
+    Schedule,
+    /// The start of a listing: the default zone is UTC, and `10m` is in the past.
+    Filter,
+}
+
+/// Parses a recovery target.
+pub(super) fn precise(text: &str) -> Result<Micros, String> {
+    parse_now(text, Purpose::Target)
+}
+
+/// Parses the time of a scheduled action, to milliseconds since 1970.
 pub(super) fn moment(text: &str) -> Result<u64, String> {
-    moment_from(text, BootClock.wall().0)
+    parse_now(text, Purpose::Schedule).map(|time| time.0 / 1000)
 }
 
-fn moment_from(text: &str, now_ms: u64) -> Result<u64, String> {
-    if let Some(ahead) = text.strip_prefix('+') {
-        let ahead = u64::try_from(length(ahead)?.as_millis()).unwrap_or(u64::MAX);
-        return Ok(now_ms.saturating_add(ahead));
+/// Parses the time from which events or log lines are shown.
+pub(super) fn when(text: &str) -> Result<When, String> {
+    parse_now(text, Purpose::Filter).map(|time| When(time.0 / 1000))
+}
+
+fn parse_now(text: &str, purpose: Purpose) -> Result<Micros, String> {
+    let now = Micros(BootClock.wall().0.saturating_mul(1000));
+    parse(text, purpose, now, &TimeZone::system())
+}
+
+fn parse(text: &str, purpose: Purpose, now: Micros, local: &TimeZone) -> Result<Micros, String> {
+    let text = text.trim();
+    if let Some(time) = relative(text, purpose, now) {
+        return time;
     }
-    absolute(text).ok_or_else(|| {
-        "a time with its zone is wanted, such as 2026-11-23T02:00:00Z or \
-         2026-11-23T03:00+01:00, or a length from now on such as +2h"
-            .to_owned()
-    })
+    let default = (purpose == Purpose::Filter).then_some(TimeZone::UTC);
+    match absolute::parse(text, default, local) {
+        Ok(time) => u64::try_from(time.as_microsecond())
+            .map(Micros)
+            .map_err(|_| "the time is before 1970: write the year with four digits".to_owned()),
+        Err(absolute::Error::Format) => {
+            let relative = if purpose == Purpose::Schedule { "+2h" } else { "-10m" };
+            Err(format!(
+                "expected a valid time such as \"2026-11-23 02:00:00.123456+01\", \
+                 \"2026-11-23 01:00:00 UTC\" or the output of date, or a relative time such as {relative}"
+            ))
+        }
+        Err(error) => Err(error.to_string()),
+    }
 }
 
-/// Bytes of a date.
-const DATE: usize = 10;
-
-fn absolute(text: &str) -> Option<u64> {
-    let (local, zone_s) = match text.strip_suffix(['Z', 'z']) {
-        Some(local) => (local, 0),
-        None => {
-            // Behind the date, which has a sign of its own.
-            let at = text.rfind(['+', '-']).filter(|at| *at > DATE)?;
-            let (local, zone) = (text.get(..at)?, text.get(at + 1..)?);
-            let sign = if text.as_bytes().get(at) == Some(&b'-') { -1 } else { 1 };
-            // PostgreSQL leaves minutes out where there are none.
-            let (h, m) = zone.split_once(':').unwrap_or((zone, "00"));
-            (local, sign * (number(h, 2, 23)? * 3600 + number(m, 2, 59)? * 60))
+/// Parses `now`, `+2h`, `-1h30m`, `10 minutes ago` and `10m`; `None` for any other form.
+fn relative(text: &str, purpose: Purpose, now: Micros) -> Option<Result<Micros, String>> {
+    if text.eq_ignore_ascii_case("now") {
+        return Some(Ok(now));
+    }
+    let ahead = text.starts_with('+');
+    let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
+    let micros = match length_ms(unsigned, &["ms", "s", "m", "min", "h", "d"]) {
+        Ok(ms) => ms.saturating_mul(1000),
+        // The library would read a time of day as a duration.
+        Err(_) if text.contains(':') => return None,
+        Err(_) => {
+            let span: Span = text.parse().ok()?;
+            let duration = span.to_duration(SpanRelativeTo::days_are_24_hours()).ok()?;
+            u64::try_from(duration.as_micros().unsigned_abs()).ok()?
         }
     };
-    let (date, time) = local.split_once(['T', 't', ' '])?;
-    let mut parts = date.split('-');
-    let year = number(parts.next()?, 4, 9999)?;
-    let month = number(parts.next()?, 2, 12)?;
-    let day = number(parts.next()?, 2, 31)?;
-    let mut clock = time.split(':');
-    let hour = number(clock.next()?, 2, 23)?;
-    let minute = number(clock.next()?, 2, 59)?;
-    let second = clock.next().unwrap_or("00");
-    let (second, part) = second.split_once('.').unwrap_or((second, "0"));
-    let second = number(second, 2, 59)?;
-    let thousandths = part.bytes().all(|b| b.is_ascii_digit()).then(|| format!("{part:0<3}"))?;
-    let thousandths: u64 = thousandths.get(..3)?.parse().ok()?;
-    if parts.next().is_some() || clock.next().is_some() || day > days_of(year, month)? {
-        return None;
-    }
-    let days = days_since_1970(year, month, day);
-    let seconds = days * 86_400 + hour * 3600 + minute * 60 + second - zone_s;
-    u64::try_from(seconds).ok()?.checked_mul(1000)?.checked_add(thousandths)
-}
-
-/// Exactly so many digits, at most `max`.
-fn number(text: &str, digits: usize, max: i64) -> Option<i64> {
-    let fits = text.len() == digits && text.bytes().all(|b| b.is_ascii_digit());
-    fits.then(|| text.parse().ok()).flatten().filter(|n| *n <= max)
-}
-
-/// How many days a month has; `None` where there is no such month.
-pub(super) fn days_of(year: i64, month: i64) -> Option<i64> {
-    let leap = year % 4 == 0 && (year % 100 != 0 || year % 400 == 0);
-    Some(match month {
-        4 | 6 | 9 | 11 => 30,
-        2 if leap => 29,
-        2 => 28,
-        1..=12 => 31,
-        _ => return None,
+    Some(match (purpose, ahead) {
+        (Purpose::Schedule, true) if micros == 0 || micros > 366 * DAY_MS * 1000 => {
+            Err("1s to 366d is allowed".to_owned())
+        }
+        (Purpose::Schedule, true) => Ok(Micros(now.0.saturating_add(micros))),
+        (Purpose::Schedule, false) => {
+            Err("the time is in the past: write +2h for two hours from now".to_owned())
+        }
+        (_, true) => Err("the time is in the future: write -2h for two hours ago".to_owned()),
+        (_, false) => Ok(Micros(now.0.saturating_sub(micros))),
     })
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::cli::output::time;
+    use jiff::Timestamp;
 
-    #[test]
-    fn moments_are_read_as_they_are_written() {
-        for text in ["2026-11-23T02:00:00Z", "2026-11-23 02:00Z", "2026-11-23T03:30+01:30"] {
-            let ms = moment_from(text, 0).unwrap();
-            assert_eq!(time(ms), "2026-11-23 02:00:00.000Z", "{text}");
-        }
-        assert_eq!(
-            time(moment_from("2028-02-29T00:00:00-01:00", 0).unwrap()),
-            "2028-02-29 01:00:00.000Z"
-        );
-        // As PostgreSQL writes them.
-        assert_eq!(
-            time(moment_from("2026-11-23 02:30:00.123456+01", 0).unwrap()),
-            "2026-11-23 01:30:00.123Z"
-        );
-        assert_eq!(moment_from("1970-01-01T00:00Z", 7), Ok(0));
-        assert_eq!(moment_from("+90s", 7), Ok(90_007));
-        assert_eq!(moment_from("+1d", 0), Ok(DAY_MS));
+    use super::*;
+
+    const NOW: Micros = Micros(1_800_000_000_000_000);
+    const PURPOSES: [Purpose; 3] = [Purpose::Target, Purpose::Schedule, Purpose::Filter];
+
+    fn utc(text: &str, purpose: Purpose, local: &str) -> Result<String, String> {
+        let Micros(time) = parse(text, purpose, NOW, &TimeZone::get(local).unwrap())?;
+        Ok(Timestamp::from_microsecond(time.try_into().unwrap()).unwrap().to_string())
     }
 
     #[test]
-    fn what_is_no_moment_is_refused() {
-        let bad = [
+    fn every_command_reads_the_forms_of_psql_the_server_log_and_date() {
+        let fractional = [
+            "2026-12-26T06:07:43.509463Z",
+            "2026-12-26 06:07:43.509463+00",
+            "2026-12-26 06:07:43.509463 +00",
+            "2026-12-26 11:37:43.509463+05:30",
+            "2026-12-26 07:07:43.509463+0100",
+            "2026-12-25 22:07:43.509463-08",
+            "2026-12-26 06:07:43.509463 UTC",
+            "2026-12-26 07:07:43.509463 CET",
+            "2026-12-26 01:07:43.509463 EST",
+            "2026-12-26 07:07:43.509463 Europe/Berlin",
+            "2026-12-26T07:07:43,509463999+01:00",
+            "12/26/2026 07:07:43.509463 CET",
+            "26/12/2026 07:07:43.509463 CET",
+            "26.12.2026 07:07:43.509463 CET",
+            "Sat Dec 26 07:07:43.509463 2026 CET",
+            "Sat 26 Dec 10:07:43.509463 2026 +04",
+            "@1798265263.509463",
+            " 1798265263.509463\n",
+        ];
+        let whole = [
+            "2026-12-26t06:07:00z",
+            "2026-12-26 07:37+01:30",
+            "Sat Dec 26 06:07:00 UTC 2026",
+            "Sat Dec 26 03:07:00 -03 2026",
+            "Sat Dec 26 03:07:00 PM JST 2026",
+            "Sat 26 Dec 06:07:00 GMT 2026",
+            "Sat 26 Dec 2026 06:07:00 AM UTC",
+            "Sat 26 Dec 2026 17:07:00 AEDT",
+            "Sat, 26 Dec 2026 07:07:00 +0100",
+            "Sat 2026-12-26 06:07:00 UTC",
+        ];
+        for (texts, expected) in [(&fractional[..], "43.509463"), (&whole[..], "00")] {
+            for (text, purpose) in texts.iter().flat_map(|text| PURPOSES.map(|p| (text, p))) {
+                let expected = format!("2026-12-26T06:07:{expected}Z");
+                assert_eq!(utc(text, purpose, "UTC"), Ok(expected), "{text}");
+            }
+        }
+        let padded = utc("Sun Dec  6 06:07:00 UTC 2026", Purpose::Target, "UTC");
+        assert_eq!(padded.unwrap(), "2026-12-06T06:07:00Z");
+    }
+
+    #[test]
+    fn the_output_of_date_is_read_in_every_zone() {
+        let formats = [None, Some("-R"), Some("-Ins"), Some("--rfc-3339=ns"), Some("+%s")];
+        for zone in ["UTC", "Asia/Kolkata", "America/Chicago", "Asia/Kathmandu", "Europe/Dublin"] {
+            // The second one is within the hour that Europe repeats in October.
+            for (seconds, format) in
+                [1_798_265_263, 1_792_891_800].iter().flat_map(|s| formats.map(|f| (s, f)))
+            {
+                let mut date = std::process::Command::new("date");
+                date.env("TZ", zone).env("LC_ALL", "C").arg(format!("-d@{seconds}")).args(format);
+                let text = String::from_utf8(date.output().unwrap().stdout).unwrap();
+                let time = parse(&text, Purpose::Target, NOW, &TimeZone::get(zone).unwrap());
+                assert_eq!(time, Ok(Micros(seconds * 1_000_000)), "{text} in {zone}");
+            }
+        }
+    }
+
+    #[test]
+    fn nothing_is_guessed() {
+        for (text, advice) in [
+            ("2026-12-26 06:07:43", "no time zone"),
+            ("2026-12-26 06:07:43 IST", "+05:30"),
+            ("2026-12-26 06:07:43 XYZT", "unknown time zone"),
+            ("2026-12-26 06:07:43 UTC+1", "unknown time zone"),
+            ("2026-12-26 06:07:43+01 UTC", "two time zones"),
+            ("2026-10-25 02:30:00 Europe/Berlin", "twice"),
+            ("2026-03-29 02:30:00 Europe/Berlin", "twice"),
+            ("01/02/2026 06:07:43 UTC", "2026-01-02 or 2026-02-01"),
+            ("+2h", "-2h"),
+        ] {
+            let error = utc(text, Purpose::Target, "UTC").unwrap_err();
+            assert!(error.contains(advice), "{text}: {error}");
+        }
+        let local = utc("2026-12-26 11:37:43 IST", Purpose::Target, "Asia/Kolkata");
+        assert_eq!(local.unwrap(), "2026-12-26T06:07:43Z");
+    }
+
+    #[test]
+    fn listings_default_to_utc() {
+        let filter = |text| utc(text, Purpose::Filter, "Asia/Tokyo").unwrap();
+        assert_eq!(filter("2026-11-22"), "2026-11-22T00:00:00Z");
+        assert_eq!(filter("2026-11-22 13:45"), "2026-11-22T13:45:00Z");
+        assert_eq!(filter("99999999999999999999d"), "1970-01-01T00:00:00Z");
+    }
+
+    #[test]
+    fn relative_times() {
+        let at = |text, purpose| parse(text, purpose, NOW, &TimeZone::UTC);
+        for text in ["90m", "-90m", "-1h30m", "90 minutes ago", "1.5h"] {
+            for purpose in [Purpose::Target, Purpose::Filter] {
+                assert_eq!(at(text, purpose), Ok(Micros(NOW.0 - 5_400_000_000)), "{text}");
+            }
+            assert!(at(text, Purpose::Schedule).is_err(), "{text}");
+        }
+        assert_eq!(at("+90s", Purpose::Schedule), Ok(Micros(NOW.0 + 90_000_000)));
+        assert_eq!(at("now", Purpose::Target), Ok(NOW));
+    }
+
+    #[test]
+    fn invalid_times_are_refused() {
+        for text in [
             "",
-            "now",
-            "2026-11-23",
-            "2026-11-23T02:00",
-            "2026-02-29T00:00Z",
-            "2026-13-01T00:00Z",
-            "2026-11-31T00:00Z",
-            "2026-11-23T24:00Z",
-            "2026-11-23T02:00:00:00Z",
+            "m",
+            "5",
+            "5y",
             "+",
-            "+1w",
             "+0s",
             "+2",
-            "1960-01-01T00:00Z",
-            "2026-1-1T0:0Z",
+            "12:30:00",
             "ä",
-            "2026-11-23T02:00+1:00",
+            "2026-11-00T00:00Z",
+            "2026-02-29T00:00Z",
+            "2026-13-01T00:00Z",
+            "2026-11-23T24:00Z",
+            "2026-11-23T02:00:00:00Z",
             "2026-11-23T02:00:00.x+01",
+            "2026-11-23T02:00:00.123x",
+            "2026-11-23T02:00+1:00",
+            "2026-11-23T02:00+01:60",
             "2026-11-23-01",
-        ];
-        for text in bad {
-            assert!(moment_from(text, 0).is_err(), "{text}");
+            "26-11-23 02:00Z",
+            "1960-01-01T00:00Z",
+            "Mon Dec 26 06:07:00 UTC 2026",
+        ] {
+            for purpose in PURPOSES {
+                assert!(utc(text, purpose, "UTC").is_err(), "{text}");
+            }
         }
     }
 
