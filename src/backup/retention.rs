@@ -4,6 +4,9 @@
 //! Everything is kept that takes the cluster back to some moment of the window, on each timeline that was in use then.
 //! What is needed no more is marked first, and removed a day later, if nothing has changed until then.
 
+mod counts;
+mod holds;
+pub mod manual;
 mod tidy;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,9 +14,10 @@ use std::ops::Range;
 
 use quorate_domain::types::{Lsn, Timeline, WallMillis};
 
+pub use self::counts::Counts;
 #[cfg(test)]
 pub(crate) use self::tidy::tests as tests_of_days;
-pub use self::tidy::{Tidied, marked, tidy};
+pub use self::tidy::{Tidied, Verdict, evaluate, marked, tidy};
 use crate::log::FOLDER_BYTES;
 use crate::mutant::{Mutant, without};
 
@@ -47,8 +51,8 @@ pub struct Backup {
 pub struct Rules {
     /// How far back every moment can be reached.
     pub window_ms: u64,
-    /// So many good backups stay at least, however old they are. One always does.
-    pub backups_min: usize,
+    /// Backups that are kept however old they are.
+    pub counts: Counts,
     /// Backups that the operator keeps.
     pub pinned: BTreeSet<String>,
     /// The backup that was restored and tried last.
@@ -59,11 +63,46 @@ pub struct Rules {
     pub segment_bytes: Option<u64>,
 }
 
+/// The rule that keeps a backup.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Reason {
+    /// Point-in-time recovery within the window needs it.
+    Window,
+    /// It is one of the newest.
+    Count,
+    /// It is the last of its week.
+    Weekly,
+    /// It is the last of its month.
+    Monthly,
+    /// It is the last of its year.
+    Yearly,
+    /// An operator keeps it.
+    Manual,
+    /// It is the last one that passed a test restore.
+    Verified,
+}
+
+impl Reason {
+    /// For a table.
+    pub fn text(self) -> &'static str {
+        match self {
+            Self::Window => "recovery window",
+            Self::Count => "keep_backups",
+            Self::Weekly => "keep_weekly",
+            Self::Monthly => "keep_monthly",
+            Self::Yearly => "keep_yearly",
+            Self::Manual => "hactl backup keep",
+            Self::Verified => "last verified",
+        }
+    }
+}
+
 /// What has to stay.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Needed {
-    /// Backups, by their names.
-    pub backups: BTreeSet<String>,
+    /// Backups by name, with the rules that keep them.
+    pub backups: BTreeMap<String, BTreeSet<Reason>>,
     /// Parts of the log. They may overlap.
     pub log: BTreeMap<Timeline, Vec<Range<Lsn>>>,
 }
@@ -87,6 +126,10 @@ fn leads(backup: &Backup, path: &[(Timeline, Range<Lsn>)]) -> bool {
 }
 
 impl Needed {
+    fn keep(&mut self, backup: &Backup, reason: Reason) {
+        self.backups.entry(backup.id.clone()).or_default().insert(reason);
+    }
+
     /// The log from a position on, to the end of a path, or to `until`.
     fn add(
         &mut self,
@@ -122,7 +165,10 @@ impl Needed {
 /// What has to stay of these backups and their log.
 pub fn needed(backups: &[Backup], lineage: &Lineage, rules: &Rules, now: WallMillis) -> Needed {
     let mut needed = Needed::default();
+    let mut newest: Vec<_> = backups.iter().filter(|backup| backup.good).collect();
+    newest.sort_by_key(|backup| std::cmp::Reverse(backup.ended));
     let opens = WallMillis(now.0.saturating_sub(rules.window_ms));
+    let opens = rules.counts.wal_from(&newest).map_or(opens, |from| from.min(opens));
 
     // Each timeline that was in use in the window: no later one had a backup before.
     let left = |timeline: Timeline| {
@@ -148,11 +194,11 @@ pub fn needed(backups: &[Backup], lineage: &Lineage, rules: &Rules, now: WallMil
             .max_by_key(|b| b.ended);
         match base {
             Some(base) => {
-                needed.backups.insert(base.id.clone());
+                needed.keep(base, Reason::Window);
                 needed.add(&path, base.start, None);
             }
             None => {
-                needed.backups.extend(on_path().map(|backup| backup.id.clone()));
+                on_path().for_each(|backup| needed.keep(backup, Reason::Window));
                 match on_path().min_by_key(|backup| backup.start) {
                     Some(oldest) => needed.add(&path, oldest.start, None),
                     // The first backup may be under way.
@@ -163,17 +209,19 @@ pub fn needed(backups: &[Backup], lineage: &Lineage, rules: &Rules, now: WallMil
     }
 
     // Backups that stay for another reason, each with the log that makes it consistent.
-    let mut newest: Vec<_> = backups.iter().filter(|backup| backup.good).collect();
-    newest.sort_by_key(|backup| std::cmp::Reverse(backup.ended));
-    newest.truncate(rules.backups_min.max(1));
-    let stays = |backup: &&Backup| {
-        backup.ended > opens
-            || rules.pinned.contains(&backup.id)
-            || rules.verified.as_ref() == Some(&backup.id) && !without(Mutant::VerifiedGoes)
-            || newest.iter().any(|new| new.id == backup.id)
-    };
-    for backup in backups.iter().filter(stays) {
-        needed.backups.insert(backup.id.clone());
+    let mut kept = rules.counts.select(&newest);
+    for backup in backups {
+        let verified =
+            rules.verified.as_ref() == Some(&backup.id) && !without(Mutant::VerifiedGoes);
+        let reasons = [
+            (backup.ended > opens).then_some(Reason::Window),
+            rules.pinned.contains(&backup.id).then_some(Reason::Manual),
+            verified.then_some(Reason::Verified),
+        ];
+        kept.extend(reasons.into_iter().flatten().map(|reason| (backup, reason)));
+    }
+    for (backup, reason) in kept {
+        needed.keep(backup, reason);
         needed.add(&path(lineage, backup.stop.0), backup.start, Some(backup.stop));
     }
     // A recovery reads a segment from its first byte on, wherever a backup or a timeline begins in it.

@@ -117,23 +117,26 @@ fn check(events: &[(u8, u8)], window: u64, pinned: usize) -> Result<(), TestCase
         verified: life.backups.first().map(|backup| backup.id.clone()),
         current: life.lineage.keys().last().copied(),
         segment_bytes: Some(SEGMENT),
-        ..Rules::default()
+        counts: Counts { backups: events.len() % 4, ..Counts::NONE },
     };
     let needed = needed(&life.backups, &life.lineage, &rules, WallMillis(now));
-    for moment in life.moments.iter().filter(|moment| moment.at + rules.window_ms >= now) {
+    let counted = life.backups.iter().rev().filter(|backup| backup.good).take(rules.counts.backups);
+    let counted = counted.last().filter(|_| rules.counts.backups > 1).map(|backup| backup.ended.0);
+    let from = now.saturating_sub(rules.window_ms).min(counted.unwrap_or(u64::MAX));
+    for moment in life.moments.iter().filter(|moment| moment.at >= from) {
         let before = life.backups.iter().any(|b| reaches(&life, b, *moment, |_, _| true));
-        let mut kept = life.backups.iter().filter(|backup| needed.backups.contains(&backup.id));
+        let mut kept = life.backups.iter().filter(|backup| needed.backups.contains_key(&backup.id));
         let after = kept
             .any(|b| reaches(&life, b, *moment, |timeline, part| stays(&needed, timeline, part)));
         prop_assert_eq!(before, after, "{:?} of {:?}, with {:?}", moment, life, needed);
     }
     // What stays for its own sake can be restored.
-    for backup in life.backups.iter().filter(|b| needed.backups.contains(&b.id)) {
+    for backup in life.backups.iter().filter(|b| needed.backups.contains_key(&b.id)) {
         prop_assert!(stays(&needed, backup.stop.0, backup.start.1..backup.stop.1));
     }
     let newest = life.backups.iter().rfind(|backup| backup.good).map(|backup| backup.id.clone());
     for kept in rules.pinned.iter().chain(&rules.verified).chain(&newest) {
-        prop_assert!(needed.backups.contains(kept));
+        prop_assert!(needed.backups.contains_key(kept));
     }
     Ok(())
 }
@@ -183,7 +186,7 @@ fn what_lies_before_the_window_goes() {
     let rules = Rules { window_ms: 150, segment_bytes: Some(SEGMENT), ..Rules::default() };
     let kept = |rules: &Rules| needed(&backups, &lineage, rules, WallMillis(400));
     let needed = kept(&rules);
-    assert_eq!(needed.backups.iter().collect::<Vec<_>>(), ["b", "c"]);
+    assert_eq!(needed.backups.keys().collect::<Vec<_>>(), ["b", "c"]);
     assert!(!needed.has(Timeline(1), &(Lsn(far)..Lsn(far * 2))));
     assert!(needed.has(Timeline(1), &(Lsn(far * 2)..Lsn(far * 2 + 1))));
     assert!(needed.has(Timeline(1), &(Lsn(far * 9)..Lsn(far * 10))));
@@ -208,7 +211,7 @@ fn what_a_restore_in_place_has_given_up_goes_with_the_window() {
     let has_it = |current, window_ms| {
         let rules = Rules { window_ms, current: Some(Timeline(current)), ..Rules::default() };
         let needed = needed(&backups, &lineage, &rules, WallMillis(400));
-        (needed.backups.contains("b"), needed.has(Timeline(2), &(Lsn(far * 9)..Lsn(far * 10))))
+        (needed.backups.contains_key("b"), needed.has(Timeline(2), &(Lsn(far * 9)..Lsn(far * 10))))
     };
     assert_eq!(has_it(3, 150), (true, true));
     assert_eq!(has_it(3, 50), (false, false));
@@ -238,4 +241,36 @@ fn a_day_passes_before_something_is_removed() {
     let third = due(names(&["a", "b"]), &second.marks, at(2));
     assert_eq!(third.remove, names(&["a"]));
     assert_eq!(third.marks["b"], at(2));
+}
+
+#[test]
+fn weekly_monthly_and_yearly_backups_are_the_last_good_ones_of_their_periods() {
+    use quorate_domain::calendar::{date, days_since_1970};
+    let far = BEHIND * 10;
+    let days = days_since_1970(2024, 6, 1) as u64..=days_since_1970(2026, 12, 23) as u64;
+    let daily = |day: u64| {
+        let (year, month, of_month) = date(day);
+        let id = format!("{year}-{month:02}-{of_month:02}");
+        Backup { good: id != "2026-11-30", ..backup(&id, 1, far * day, day * GRACE_MS) }
+    };
+    let backups: Vec<_> = days.map(daily).collect();
+    let lineage = Lineage::from([(Timeline(1), Vec::new())]);
+    let counts = Counts { backups: 2, weekly: 3, monthly: 3, yearly: 5 };
+    let rules = Rules { counts, segment_bytes: Some(SEGMENT), ..Rules::default() };
+    // Long after the last backup: periods without one do not count.
+    let needed = needed(&backups, &lineage, &rules, WallMillis(40_000 * GRACE_MS));
+    let kept_by = |reason| -> Vec<&str> {
+        let all = needed.backups.iter().filter(|(_, reasons)| reasons.contains(&reason));
+        all.map(|(id, _)| id.as_str()).collect()
+    };
+    assert_eq!(kept_by(Reason::Count), ["2026-12-22", "2026-12-23"]);
+    assert_eq!(kept_by(Reason::Weekly), ["2026-12-13", "2026-12-20", "2026-12-23"]);
+    assert_eq!(kept_by(Reason::Monthly), ["2026-10-31", "2026-11-29", "2026-12-23"]);
+    assert_eq!(kept_by(Reason::Yearly), ["2024-12-31", "2025-12-31", "2026-12-23"]);
+    assert_eq!(needed.backups.len(), 8);
+    for backup in backups.iter().filter(|backup| needed.backups.contains_key(&backup.id)) {
+        assert!(stays(&needed, Timeline(1), backup.start.1..backup.stop.1));
+        let until_next = Lsn(backup.start.1.0 + far / 2)..Lsn(backup.start.1.0 + far / 2 + 1);
+        assert_eq!(needed.has(Timeline(1), &until_next), backup.id.as_str() >= "2026-12-22");
+    }
 }

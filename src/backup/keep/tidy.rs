@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
+use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 use tracing::{info, warn};
@@ -10,7 +11,6 @@ use tracing::{info, warn};
 use super::Place;
 use crate::log::now;
 use crate::retention::{self, Rules};
-use crate::trial;
 
 /// Whoever has just taken over has better things to do.
 const FIRST: Duration = Duration::from_secs(3600);
@@ -18,36 +18,44 @@ const FIRST: Duration = Duration::from_secs(3600);
 const TIDY: Duration = Duration::from_secs(6 * 3600);
 
 /// Ends with the leadership.
-pub(super) struct Tidier(JoinHandle<Infallible>);
+pub(super) struct Tidier {
+    task: JoinHandle<Infallible>,
+    problem: watch::Receiver<Option<String>>,
+}
 
 impl Tidier {
     /// Keeps what these rules ask for, and the backup that was verified last.
     pub(super) fn begin(place: Place, rules: Rules) -> Self {
-        Self(tokio::spawn(tidy(place, rules)))
+        let (report, problem) = watch::channel(None);
+        Self { task: tokio::spawn(tidy(place, rules, report)), problem }
+    }
+
+    /// Why the last expiry failed.
+    pub(super) fn problem(&self) -> Option<String> {
+        self.problem.borrow().clone()
     }
 }
 
 impl Drop for Tidier {
     fn drop(&mut self) {
-        self.0.abort();
+        self.task.abort();
     }
 }
 
-async fn tidy(place: Place, rules: Rules) -> Infallible {
+async fn tidy(place: Place, rules: Rules, report: watch::Sender<Option<String>>) -> Infallible {
     sleep(FIRST).await;
     loop {
-        let done = async {
-            let trials = trial::read(&place.sites, &place.seal).await?;
-            let verified = trial::judge(&trials, None, None).verified.map(|(backup, _)| backup);
-            let rules = Rules { verified, ..rules.clone() };
-            retention::tidy(&place.sites, &place.seal, &rules, now()).await
-        };
-        match done.await.map(|tidied| tidied.removed) {
+        let done = retention::tidy(&place.sites, &place.seal, &rules, now()).await;
+        let problem =
+            done.as_ref().err().map(|error| format!("old backups do not expire: {error}"));
+        report.send_replace(problem);
+        match done.as_ref().map(|tidied| tidied.removed) {
             Ok(0) => {}
-            Ok(removed) => info!(removed, "objects of backups that were needed no more"),
-            Err(error) => warn!(%error, "backups that are needed no more stay"),
+            Ok(removed) => info!(removed, "removed expired backup objects"),
+            Err(error) => warn!(%error, "old backups do not expire"),
         }
-        sleep(TIDY).await;
+        // A failure raises an alarm, which should not outlast its cause by hours.
+        sleep(if done.is_ok() { TIDY } else { FIRST }).await;
     }
 }
 
@@ -77,8 +85,12 @@ mod tests {
             damage: None,
         };
         trial.create(&place.sites, &place.seal).await.unwrap();
-        let _tidier = Tidier::begin(place.clone(), Rules::default());
+        let tidier = Tidier::begin(place.clone(), Rules::default());
         sleep(FIRST + TIDY / 2).await;
         assert_eq!(place.doubted().await, [ids[1].clone()].into());
+        assert_eq!(tidier.problem(), None);
+        std::fs::write(dir.path().join("backup").join(&ids[2]), "damaged").unwrap();
+        sleep(TIDY).await;
+        assert!(tidier.problem().is_some_and(|problem| problem.contains(&ids[2])));
     }
 }

@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_domain::types::WallMillis;
 
+use super::holds::{Hold, Holds};
 use super::{Backup, Lineage, Needed, Rules, due, needed};
 use crate::base::{self, Backups, Summary};
-use crate::{Error, Seal, Sites, log};
+use crate::{Error, Seal, Sites, log, trial};
 
 /// Where marks are. Each object has all of them, and the newest counts.
 const MARKS: &str = "mark";
@@ -35,6 +36,68 @@ impl From<&Summary> for Backup {
     }
 }
 
+/// The backups in the repositories, and which of them the rules keep.
+#[derive(Debug)]
+pub struct Verdict {
+    /// All backups, oldest first.
+    pub backups: Vec<Backup>,
+    /// The backups and WAL to keep.
+    pub needed: Needed,
+    lineage: Lineage,
+    holds: Holds,
+}
+
+/// Applies the rules, together with the operator's decisions and the last test restore, and
+/// changes nothing.
+///
+/// # Errors
+/// A repository does not answer, or a backup cannot be read.
+pub async fn evaluate(
+    sites: &Sites,
+    seal: &Seal,
+    rules: &Rules,
+    now: WallMillis,
+) -> Result<Verdict, Error> {
+    // Every site has to answer here: what is read next makes do with one.
+    let all = sites.list("backup", "").await?;
+    let found = Backups::read(sites, seal).await?;
+    if let Some(error) = found.unreadable.into_iter().next() {
+        return Err(Error::Refused(format!(
+            "{error}. The data that it needs is unknown, so nothing expires: repair it with \
+             `hactl backup check`, or remove it with `hactl backup expire`"
+        )));
+    }
+    let backups: Vec<_> = found.readable.iter().map(Backup::from).collect();
+
+    let names: BTreeSet<_> = backups.iter().map(name).collect();
+    if let Some(lost) = all.into_iter().find(|object| !names.contains(&object.name)) {
+        let why = "the site that has it does not answer".to_owned();
+        return Err(Error::Damaged { name: lost.name, why });
+    }
+    let mut lineage = Lineage::new();
+    for timeline in log::timelines(sites).await? {
+        let ancestors = log::ancestry(sites, timeline).await?.entries.into_iter();
+        lineage.insert(timeline, ancestors.map(|entry| (entry.timeline, entry.end)).collect());
+    }
+    let holds = Holds::read(sites, seal).await?;
+    let trials = trial::read(sites, seal).await?;
+    let mut rules = rules.clone();
+    rules.pinned.extend(holds.with(Hold::Keep));
+    rules.verified = trial::judge(&trials, None, None).verified.map(|(backup, _)| backup);
+    let expired = holds.with(Hold::Expire);
+    let mut wanted = backups.clone();
+    // The last good backup stays even if it was expired by hand.
+    if backups.iter().any(|backup| backup.good && !expired.contains(&backup.id)) {
+        wanted.retain(|backup| !expired.contains(&backup.id));
+    }
+    let needed = needed(&wanted, &lineage, &rules, now);
+    Ok(Verdict { backups, needed, lineage, holds })
+}
+
+fn name(backup: &Backup) -> String {
+    format!("backup/{}", backup.id)
+}
+
 /// Marks what is needed no more, and removes what has been marked for a day. To be called every few hours, by one
 /// process of a cluster; backups may run meanwhile.
 ///
@@ -46,27 +109,9 @@ pub async fn tidy(
     rules: &Rules,
     now: WallMillis,
 ) -> Result<Tidied, Error> {
-    // Every site has to answer here: what is read next makes do with one.
-    let all = sites.list("backup", "").await?;
-    let found = Backups::read(sites, seal).await?;
-    if let Some(error) = found.unreadable.into_iter().next() {
-        return Err(error);
-    }
-    let backups: Vec<_> = found.readable.iter().map(Backup::from).collect();
-    let name = |backup: &Backup| format!("backup/{}", backup.id);
-    let names: BTreeSet<_> = backups.iter().map(name).collect();
-    if let Some(lost) = all.into_iter().find(|object| !names.contains(&object.name)) {
-        let why = "the site that has it does not answer".to_owned();
-        return Err(Error::Damaged { name: lost.name, why });
-    }
-    let mut lineage = Lineage::new();
-    for timeline in log::timelines(sites).await? {
-        let ancestors = log::ancestry(sites, timeline).await?.entries.into_iter();
-        lineage.insert(timeline, ancestors.map(|entry| (entry.timeline, entry.end)).collect());
-    }
-    let needed = needed(&backups, &lineage, rules, now);
+    let Verdict { backups, needed, lineage, holds } = evaluate(sites, seal, rules, now).await?;
 
-    let old = backups.iter().filter(|backup| !needed.backups.contains(&backup.id));
+    let old = backups.iter().filter(|backup| !needed.backups.contains_key(&backup.id));
     let old: BTreeSet<_> = old.map(name).collect();
     let mut unneeded = packs(sites, seal, &backups, &needed).await?;
     for timeline in lineage.keys() {
@@ -80,6 +125,7 @@ pub async fn tidy(
         unneeded.extend(found.await?.into_iter().flatten());
     }
     unneeded.extend(old.iter().cloned());
+    unneeded.extend(holds.obsolete(|id| backups.iter().any(|backup| backup.id == id)));
 
     let (earlier, marks) = marks(sites, seal).await?;
     let due = due(unneeded, &marks, now);
@@ -88,6 +134,12 @@ pub async fn tidy(
         let text = serde_json::to_vec(&due.marks).expect("it has names and numbers only");
         sites.create(&name, seal.close(&name, &text).into()).await?;
         sites.remove(&earlier).await?;
+    }
+    // Listing takes long, and an operator may have kept a backup meanwhile.
+    if !due.remove.is_empty()
+        && Holds::read(sites, seal).await?.with(Hold::Keep) != holds.with(Hold::Keep)
+    {
+        return Ok(Tidied { marks: due.marks, removed: 0 });
     }
     // First the backups: none may be there without what it needs.
     let (first, rest): (Vec<_>, Vec<_>) =
@@ -113,7 +165,7 @@ async fn packs(
     let begun = format!("pack/{newest}");
     let all = sites.list("pack", "").await?.into_iter().map(|object| object.name);
     let mut unneeded: BTreeSet<_> = all.filter(|name| *name < begun).collect();
-    for id in &needed.backups {
+    for id in needed.backups.keys() {
         for name in base::needs(sites, seal, id).await?.into_iter().flatten() {
             unneeded.remove(&name);
         }

@@ -1,0 +1,54 @@
+//! Retention by count: the newest backups, and one for each week, month and year.
+
+use std::collections::BTreeSet;
+
+use quorate_domain::calendar;
+use quorate_domain::types::WallMillis;
+
+use super::{Backup, Reason};
+
+const DAY_MS: u64 = 86_400_000;
+
+/// How many backups to keep, however old they are. Periods are in UTC, and weeks start on Monday.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Counts {
+    /// The newest backups, with all WAL since the oldest of them. One is always kept.
+    pub backups: usize,
+    /// The last backup of each of this many weeks.
+    pub weekly: usize,
+    /// The last backup of each of this many months.
+    pub monthly: usize,
+    /// The last backup of each of this many years.
+    pub yearly: usize,
+}
+
+impl Counts {
+    /// Keeps only the newest backup.
+    pub const NONE: Self = Self { backups: 0, weekly: 0, monthly: 0, yearly: 0 };
+
+    /// The backups that these counts keep, out of good ones sorted newest first. Periods without
+    /// a backup do not count, so a long outage expires nothing.
+    pub(super) fn select<'a>(self, newest: &[&'a Backup]) -> Vec<(&'a Backup, Reason)> {
+        let counted = newest.iter().take(self.backups.max(1));
+        let mut kept: Vec<_> = counted.map(|backup| (*backup, Reason::Count)).collect();
+        let mut last_of_each = |count: usize, reason: Reason, period: fn(u64) -> u64| {
+            let mut seen = BTreeSet::new();
+            let last = newest.iter().filter(|backup| seen.insert(period(backup.ended.0 / DAY_MS)));
+            kept.extend(last.take(count).map(|backup| (*backup, reason)));
+        };
+        // 1970 began on a Thursday.
+        last_of_each(self.weekly, Reason::Weekly, |day| (day + 3) / 7);
+        last_of_each(self.monthly, Reason::Monthly, |day| {
+            let (year, month, _) = calendar::date(day);
+            year * 12 + month
+        });
+        last_of_each(self.yearly, Reason::Yearly, |day| calendar::date(day).0);
+        kept
+    }
+
+    /// The time from which `backups` keeps all WAL, if it asks for more than the newest backup.
+    pub(super) fn wal_from(self, newest: &[&Backup]) -> Option<WallMillis> {
+        let oldest = newest.iter().take(self.backups).next_back();
+        oldest.filter(|_| self.backups > 1).map(|backup| backup.ended)
+    }
+}

@@ -1,0 +1,86 @@
+//! Backups that an operator keeps or has expired by hand.
+//!
+//! Objects are written once, so each decision is a new object `hold/BACKUP/SEQUENCE`, and the
+//! highest sequence number counts. No clock is involved.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use crate::{Error, Seal, Sites};
+
+const PREFIX: &str = "hold";
+const BYTES_MAX: usize = 64;
+
+/// An operator's decision about one backup.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Hold {
+    /// Retention never removes it.
+    Keep,
+    /// Retention decides again.
+    Release,
+    /// It is removed, also if a repository brings it back.
+    Expire,
+}
+
+/// The decisions in a repository.
+#[derive(Debug, Default)]
+pub struct Holds {
+    /// By backup: the decision in force, and the names of all its objects in order.
+    all: BTreeMap<String, (Hold, Vec<String>)>,
+}
+
+impl Holds {
+    /// Reads them. An unreadable decision keeps its backup.
+    ///
+    /// # Errors
+    /// A repository does not answer: it may have the only copy of a decision.
+    pub async fn read(sites: &Sites, seal: &Seal) -> Result<Self, Error> {
+        let mut all = BTreeMap::<String, (Hold, Vec<String>)>::new();
+        for object in sites.list(PREFIX, "").await? {
+            let Some(backup) = object.name.split('/').nth(1) else { continue };
+            all.entry(backup.to_owned()).or_insert((Hold::Keep, Vec::new())).1.push(object.name);
+        }
+        for (hold, names) in all.values_mut() {
+            let Some(newest) = names.last() else { continue };
+            let text = match sites.open_sealed(seal, newest, BYTES_MAX).await {
+                Err(Error::Damaged { .. }) => None,
+                text => text?,
+            };
+            *hold = text.and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or(Hold::Keep);
+        }
+        Ok(Self { all })
+    }
+
+    /// The backups with this decision.
+    pub fn with(&self, wanted: Hold) -> BTreeSet<String> {
+        let all = self.all.iter().filter(|(_, (hold, _))| *hold == wanted);
+        all.map(|(backup, _)| backup.clone()).collect()
+    }
+
+    /// Records a decision that replaces the one that was read.
+    ///
+    /// # Errors
+    /// It cannot be written, or somebody else has decided at the same time.
+    pub async fn set(
+        &self,
+        sites: &Sites,
+        seal: &Seal,
+        backup: &str,
+        hold: Hold,
+    ) -> Result<(), Error> {
+        let names = self.all.get(backup).into_iter().flat_map(|(_, names)| names);
+        let number = |name: &String| u64::from_str_radix(name.rsplit('/').next()?, 16).ok();
+        let next = names.filter_map(number).max().map_or(0, |last| last.saturating_add(1));
+        let name = format!("{PREFIX}/{backup}/{next:016x}");
+        let text = serde_json::to_vec(&hold).expect("an enum can be serialized");
+        sites.create(&name, seal.close(&name, &text).into()).await
+    }
+
+    /// The objects of decisions about backups that no longer exist.
+    pub(super) fn obsolete(&self, exists: impl Fn(&str) -> bool) -> Vec<String> {
+        let gone = self.all.iter().filter(|(backup, _)| !exists(backup));
+        gone.flat_map(|(_, (_, names))| names.iter().cloned()).collect()
+    }
+}
