@@ -36,6 +36,7 @@ use std::time::Duration;
 
 use quorate_backup::Sites;
 use quorate_backup::keep::{self, Member, Plan};
+use quorate_backup::retention::Counts;
 use tokio::time::sleep;
 
 use command::Order;
@@ -117,6 +118,12 @@ pub fn plan(backup: &config::Backup) -> Plan {
     Plan {
         every: backup.every_hours.map(|hours| Duration::from_secs(hours * 3600)),
         window: Duration::from_secs(backup.keep_days * 86_400),
+        keep: Counts {
+            backups: backup.keep_backups,
+            weekly: backup.keep_weekly,
+            monthly: backup.keep_monthly,
+            yearly: backup.keep_yearly,
+        },
         verify: backup.verify_days.map(|days| Duration::from_secs(days * 86_400)),
         log_bytes_max: backup.log_bytes_max,
         bytes_per_second: backup.bytes_per_second_max,

@@ -5,6 +5,7 @@
 
 mod key;
 mod list;
+mod retention;
 mod verify;
 
 use std::path::{Path, PathBuf};
@@ -53,6 +54,12 @@ enum Order {
         #[arg(long)]
         whole: bool,
     },
+    /// Show which retention rule keeps each backup
+    Retention(retention::System),
+    /// Keep a backup whatever the retention settings say
+    Keep(retention::KeepArgs),
+    /// Remove a backup, or apply the retention settings once
+    Expire(retention::ExpireArgs),
     /// Print the key that opens the backups, to be kept where no node is
     Key,
     /// Have a cluster that was restored into a new control plane go on with the backups of the lost one
@@ -177,6 +184,9 @@ pub(super) async fn run(
         Order::List => list::list(&known, cluster, format).await,
         Order::Now { fast } => now(&known, cluster, *fast, format).await,
         Order::Verify { whole } => verify::verify(&known, cluster, *whole, format).await,
+        Order::Retention(system) => retention::show(system, &known, cluster, format).await,
+        Order::Keep(args) => retention::keep(args, &known, cluster, format).await,
+        Order::Expire(args) => retention::expire(args, &known, cluster, format).await,
         Order::Resume(args) => resume::run(args, &known, cluster, format).await,
         Order::Key => key::key(&known, cluster).await,
     }

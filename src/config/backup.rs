@@ -22,6 +22,14 @@ pub struct Backup {
     pub every_hours: Option<u64>,
     /// How far back every moment can be reached.
     pub keep_days: u64,
+    /// How many of the newest backups are kept, with all WAL since the oldest of them.
+    pub keep_backups: usize,
+    /// For how many weeks the last backup of the week is kept.
+    pub keep_weekly: usize,
+    /// The same for months.
+    pub keep_monthly: usize,
+    /// The same for years.
+    pub keep_yearly: usize,
     /// Most of the log that a member keeps for sites that are away; without, what its disk has room for.
     pub log_bytes_max: Option<u64>,
     /// Bytes that a base backup reads in a second, at most.
@@ -103,7 +111,14 @@ pub(super) fn read(mut s: Section, base: &Path, problems: &mut Vec<Problem>) -> 
     let write_sites = s.number_or("write_sites", 1..=count, 1);
     let archive_interval_ms = s.number_or("archive_interval_ms", 100..=60_000, 1000);
     let every_hours = s.number_or("every_hours", 0..=8760, 24);
-    let keep_days = s.number_or("keep_days", 1..=36_500, 14);
+    let keep_days = s.number_or("keep_days", 0..=36_500, 14);
+    let keep_backups = s.number_or("keep_backups", 1..=10_000, 1);
+    let [keep_weekly, keep_monthly, keep_yearly] =
+        ["keep_weekly", "keep_monthly", "keep_yearly"].map(|key| s.number_or(key, 0..=10_000, 0));
+    if keep_days == 0 && keep_backups < 2 {
+        let fix = "set it to 1 or more, or set keep_backups to 2 or more";
+        s.refuse("keep_days", "0", "leaves nothing to go back to after each backup", fix);
+    }
     let log_bytes_max = s.number("log_bytes_max", (1 << 26)..=i64::MAX as u64);
     let bytes_per_second_max = s.number("bytes_per_second_max", (1 << 16)..=i64::MAX as u64);
     let threads = s.number_or("threads", 1..=64, 2);
@@ -130,6 +145,10 @@ pub(super) fn read(mut s: Section, base: &Path, problems: &mut Vec<Problem>) -> 
         archive_interval: Duration::from_millis(archive_interval_ms),
         every_hours: Some(every_hours).filter(|hours| *hours > 0),
         keep_days,
+        keep_backups: number(keep_backups),
+        keep_weekly: number(keep_weekly),
+        keep_monthly: number(keep_monthly),
+        keep_yearly: number(keep_yearly),
         log_bytes_max,
         bytes_per_second_max,
         threads: number(threads),
@@ -224,6 +243,7 @@ mod tests {
             ("restore_files_command = \"x\"\nrestore_log_command = \"x %f\"\n", "lacks %f or %p"),
             ("write_sites = 2\n[[site]]\naddress = \"/backup\"\n", "backup.write_sites"),
             ("archive_interval_ms = 0\n[[site]]\naddress = \"/b\"\n", "backup.archive_interval_ms"),
+            ("keep_days = 0\n[[site]]\naddress = \"/backup\"\n", "keep_backups"),
             ("keep_day = 3\n[[site]]\naddress = \"/backup\"\n", "keep_days"),
             ("[[site]]\naddress = \"ftp://x\"\n", "ftp://x"),
             ("[[site]]\naddress = \"/b\"\n[[site]]\naddress = \"/b\"\n", "one place"),

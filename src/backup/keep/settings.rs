@@ -31,6 +31,8 @@ pub struct Plan {
     pub every: Option<Duration>,
     /// How far back every moment can be reached.
     pub window: Duration,
+    /// Backups that are kept however old they are.
+    pub keep: crate::retention::Counts,
     /// Time between two restores that are tried; `None` for none but those that somebody orders.
     pub verify: Option<Duration>,
     /// Most of the log that is kept for sites that are away.

@@ -120,7 +120,9 @@ mod tests {
 
     /// Three daily backups, and readable WAL at the end.
     async fn three_days(dir: &std::path::Path) -> (Place, Vec<String>) {
-        let place = Place::in_directory(dir).await;
+        let sites = Sites::directory(dir).unwrap();
+        let keys = crate::Keys::open(&sites, &[b"secret"]).await.unwrap();
+        let place = Place { seal: keys.seal(), sites, keys };
         let mut ids = Vec::new();
         for day in 1..=3 {
             ids.push(one_day(&place.sites, &place.seal, day).await);

@@ -24,7 +24,11 @@ pub(super) struct System {
 
 impl System {
     /// Opens the cluster's backups in the repositories that answer.
-    pub(super) async fn open(&self, known: &Known, cluster: Option<&str>) -> Result<Place, Failure> {
+    pub(super) async fn open(
+        &self,
+        known: &Known,
+        cluster: Option<&str>,
+    ) -> Result<Place, Failure> {
         let (cluster, system) = wanted(known, cluster, self.system.as_deref()).await?;
         known.open(&cluster, &system).await
     }
@@ -57,8 +61,8 @@ pub(super) struct KeepArgs {
 /// Arguments of `hactl backup expire`.
 #[derive(Debug, Args)]
 pub(super) struct ExpireArgs {
-    /// The backup, as `hactl backup list` names it
-    backup: String,
+    /// The backup, as `hactl backup list` names it. Without one, retention is applied once
+    backup: Option<String>,
     /// Only check, and change nothing
     #[arg(long)]
     dry_run: bool,
@@ -103,16 +107,48 @@ pub(super) async fn expire(
         args.consent.possible()?;
     }
     let place = args.system.open_all(known, cluster).await?;
-    manual::may_expire(&place, &args.backup).await.map_err(failed)?;
+    let Some(backup) = &args.backup else {
+        if args.dry_run {
+            return show(&args.system, known, cluster, format).await;
+        }
+        args.consent.ask("Remove what the retention settings in this file do not keep?")?;
+        return apply(&place, known, format).await;
+    };
+    manual::may_expire(&place, backup).await.map_err(failed)?;
     if args.dry_run {
-        return report(format, &args.backup, "unchanged", "would be removed");
+        return report(format, backup, "unchanged", "would be removed");
     }
     args.consent.ask(&format!(
-        "Remove backup {}? Times that no older backup leads to can no longer be restored.",
-        args.backup
+        "Remove backup {backup}? Times that no older backup leads to can no longer be restored."
     ))?;
-    manual::expire(&place, &args.backup).await.map_err(failed)?;
-    report(format, &args.backup, "expired", "is removed; its space is freed within two days")
+    manual::expire(&place, backup).await.map_err(failed)?;
+    report(format, backup, "expired", "is removed; its space is freed within two days")
+}
+
+#[derive(Debug, Serialize)]
+struct Applied {
+    removed_objects: usize,
+    marked_objects: usize,
+}
+
+async fn apply(place: &Place, known: &Known, format: Format) -> Result<(), Failure> {
+    let rules = rules(place, known).await?;
+    let done = retention::tidy(&place.sites, &place.seal, &rules, now()).await.map_err(failed)?;
+    let (removed, marked) = (done.removed, done.marks.len().saturating_sub(done.removed));
+    output::value(format, &Applied { removed_objects: removed, marked_objects: marked }, || {
+        format!("removed {removed} objects; {marked} more are removed a day after they expired\n")
+    })
+}
+
+/// The rules in the configuration file.
+async fn rules(place: &Place, known: &Known) -> Result<Rules, Failure> {
+    let plan = backups::plan(&known.backup);
+    Ok(Rules {
+        window_ms: u64::try_from(plan.window.as_millis()).unwrap_or(u64::MAX),
+        counts: plan.keep,
+        current: log::timelines(&place.sites).await.map_err(failed)?.pop_last(),
+        ..Rules::default()
+    })
 }
 
 #[derive(Debug, Serialize)]
@@ -132,15 +168,10 @@ pub(super) async fn show(
     cluster: Option<&str>,
     format: Format,
 ) -> Result<(), Failure> {
-    let Place { sites, seal, .. } = system.open_all(known, cluster).await?;
-    let plan = backups::plan(&known.backup);
-    let rules = Rules {
-        window_ms: u64::try_from(plan.window.as_millis()).unwrap_or(u64::MAX),
-        counts: plan.keep,
-        current: log::timelines(&sites).await.map_err(failed)?.pop_last(),
-        ..Rules::default()
-    };
-    let verdict = retention::evaluate(&sites, &seal, &rules, now()).await.map_err(failed)?;
+    let place = system.open_all(known, cluster).await?;
+    let rules = rules(&place, known).await?;
+    let verdict = retention::evaluate(&place.sites, &place.seal, &rules, now()).await;
+    let verdict = verdict.map_err(failed)?;
     let row = |backup: &retention::Backup| Row {
         backup: backup.id.clone(),
         ended_unix_ms: backup.ended.0,

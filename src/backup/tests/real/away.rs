@@ -29,6 +29,7 @@ fn member(server: &Postgres) -> Member {
 }
 
 const PLAN: Plan = Plan {
+    keep: quorate_backup::retention::Counts::NONE,
     every: None,
     window: SOON,
     verify: None,
