@@ -75,12 +75,25 @@ pub(super) struct File {
     /// A file with the key as `hactl backup key` printed it, where the secret is lost
     #[arg(long, global = true, value_name = "FILE")]
     key_file: Option<PathBuf>,
+    /// Read only this repository: its address, or its number in the configuration (from 1). Not for commands that write
+    #[arg(long, global = true, value_name = "ADDRESS|NUMBER")]
+    repository: Option<String>,
+}
+
+impl Order {
+    /// Whether the command accepts `--repository`.
+    fn is_read_only(&self) -> bool {
+        matches!(self, Self::List | Self::Verify { .. })
+    }
 }
 
 /// What is known of backups on this machine.
 pub(super) struct Known {
     pub(super) backup: Backup,
+    /// All repositories, or only the one that `--repository` selects (read-only then).
     pub(super) sites: Sites,
+    /// The index of that repository in the configuration.
+    pub(super) repository: Option<usize>,
     /// The node, where there is one.
     pub(super) node: Option<Config>,
     pub(super) secrets: Vec<String>,
@@ -92,7 +105,19 @@ pub(super) fn failed(error: impl std::fmt::Display) -> Failure {
 }
 
 impl File {
+    /// Reads the configuration for a command that writes to the repositories.
     pub(super) fn read(&self) -> Result<Known, Failure> {
+        match &self.repository {
+            Some(name) => Err(Failure::Usage(format!(
+                "--repository {name}: this command writes to all repositories, so that they stay \
+                 identical. Run it without --repository"
+            ))),
+            None => self.read_selected(),
+        }
+    }
+
+    /// Reads the configuration for a command that may use a single repository.
+    pub(super) fn read_selected(&self) -> Result<Known, Failure> {
         let usage = |error: crate::config::Error| Failure::Usage(error.to_string());
         let of_secret = |problem: crate::config::Problem| Failure::Usage(problem.to_string());
         let text = |path: &PathBuf| match small_file::read(path) {
@@ -131,7 +156,16 @@ impl File {
         }
         quorate_backup::spare_memory();
         let sites = backups::sites(&backup).map_err(|error| Failure::Usage(error.to_string()))?;
-        Ok(Known { backup, sites, node, secrets, key })
+        let select = |name: &String| {
+            let index = sites.index_of(name);
+            index.map_err(|error| Failure::Usage(format!("--repository {name}: {error}")))
+        };
+        let repository = self.repository.as_ref().map(select).transpose()?;
+        let sites = match repository {
+            Some(index) => sites.only(index).map_err(failed)?,
+            None => sites,
+        };
+        Ok(Known { backup, sites, repository, node, secrets, key })
     }
 }
 
@@ -179,7 +213,10 @@ pub(super) async fn run(
     cluster: Option<&str>,
     format: Format,
 ) -> Result<(), Failure> {
-    let known = args.file.read()?;
+    let known = match args.command.is_read_only() {
+        true => args.file.read_selected()?,
+        false => args.file.read()?,
+    };
     match &args.command {
         Order::List => list::list(&known, cluster, format).await,
         Order::Now { fast } => now(&known, cluster, *fast, format).await,

@@ -20,6 +20,11 @@ pub(super) async fn verify(
         .filter(|(_, of)| of.name.as_str() == member.name && of.cluster.as_str() == member.cluster);
     let Some((node, settings)) = of.next() else { return Err(failed("the member is gone")) };
     let ground = Ground::of(settings, node, &known.backup);
+    if known.repository.is_some() {
+        return Err(Failure::Usage(
+            "--repository: a test restore reads all repositories".to_owned(),
+        ));
+    }
     let place = keep::place(&member, &known.sites).await.map_err(failed)?;
     let steps = Steps::default();
     let tried = backups::trial::verify(&member, &place, &ground, whole, &steps);
