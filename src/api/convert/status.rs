@@ -97,6 +97,7 @@ fn backups(seen: Seen<'_>) -> Option<v1::Backups> {
         summary: known.said(seen.wall),
         command_ended_unix_ms: known.command.as_ref().and_then(|ran| Some(ran.ended?.0)),
         command_since_unix_ms: known.command.as_ref().and_then(|ran| Some(ran.since?.0)),
+        refresh_token: known.refresh_token,
     })
 }
 
