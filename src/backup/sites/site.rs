@@ -1,5 +1,8 @@
 //! One site: each request to it with a deadline, and what is known of it.
 
+mod deletion;
+pub(super) mod requests;
+
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::ops::Range;
@@ -19,6 +22,7 @@ use super::Object;
 use super::place::{Kind, Place, Target};
 use super::store;
 use super::trouble::{Cause, Trouble, judge};
+use requests::{RequestCounters, RequestKind};
 
 /// How long a store may take to answer, beside the time for the content.
 const ANSWER: Duration = Duration::from_secs(10);
@@ -74,6 +78,8 @@ pub(super) struct Site {
     lacking: Mutex<Lacking>,
     /// Counts what it has said.
     answers: AtomicU64,
+    requests: Arc<RequestCounters>,
+    deletion_refused: Mutex<Option<String>>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -91,6 +97,8 @@ impl Site {
             record: Mutex::default(),
             lacking: Mutex::default(),
             answers: AtomicU64::new(0),
+            requests: Arc::default(),
+            deletion_refused: Mutex::default(),
         }
     }
 
@@ -269,6 +277,7 @@ impl Site {
 
     async fn put(&self, name: &str, content: &Bytes, mode: PutMode) -> Result<(), Trouble> {
         let put = |store: Arc<dyn ObjectStore>| {
+            self.requests.add(RequestKind::Put, 1);
             let options = PutOptions { mode: mode.clone(), ..PutOptions::default() };
             let content = content.clone();
             async move { store.put_opts(&Name::from(name), content.into(), options).await.map(drop) }
@@ -312,6 +321,7 @@ impl Site {
         range: Option<Range<u64>>,
     ) -> Result<Option<Bytes>, Trouble> {
         let get = |store: Arc<dyn ObjectStore>| {
+            self.requests.add(RequestKind::Get, 1);
             let options = GetOptions::new().with_range(range.clone());
             async move {
                 let found = within(ANSWER, store.get_opts(&Name::from(name), options)).await??;
@@ -342,6 +352,7 @@ impl Site {
         add: &impl Fn(&mut T, Object),
     ) -> Result<T, Trouble> {
         let list = |store: Arc<dyn ObjectStore>| async move {
+            self.requests.add(RequestKind::List, 1);
             let prefix = Some(Name::from(prefix)).filter(|prefix| !prefix.is_root());
             let mut found = match after {
                 "" => store.list(prefix.as_ref()),
@@ -364,6 +375,7 @@ impl Site {
     /// The names of what is directly below a prefix and has something below it.
     pub async fn folders(&self, prefix: &str) -> Result<Vec<String>, Trouble> {
         let list = |store: Arc<dyn ObjectStore>| async move {
+            self.requests.add(RequestKind::List, 1);
             let prefix = Some(Name::from(prefix)).filter(|prefix| !prefix.is_root());
             let found = store.list_with_delimiter(prefix.as_ref()).await?.common_prefixes;
             Ok(found.iter().filter_map(|path| path.filename().map(str::to_owned)).collect())
@@ -374,6 +386,7 @@ impl Site {
     /// Removes objects. One that is gone already is no trouble.
     pub async fn remove(&self, names: &[String]) -> Result<(), Trouble> {
         let remove = |store: Arc<dyn ObjectStore>| {
+            self.requests.add(RequestKind::Delete, names.len() as u64);
             let names: Vec<_> = names.iter().map(|name| Ok(Name::from(name.as_str()))).collect();
             async move {
                 let mut gone = store.delete_stream(stream::iter(names).boxed());

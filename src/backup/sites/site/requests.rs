@@ -1,0 +1,59 @@
+//! Request counters of a repository. Object stores bill by request.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use crate::Sites;
+
+/// Requests that this process has sent to one repository, including retries and failed requests.
+///
+/// For an object store these are HTTP requests, so each page of a listing counts. For a directory they are operations.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Requests {
+    /// Writes.
+    pub put: u64,
+    /// Listings.
+    pub list: u64,
+    /// Reads.
+    pub get: u64,
+    /// Deletions.
+    pub delete: u64,
+}
+
+impl Requests {
+    /// Requests of all kinds.
+    pub fn total(&self) -> u64 {
+        self.put + self.list + self.get + self.delete
+    }
+}
+
+/// The kinds of requests that are counted separately.
+#[derive(Debug, Clone, Copy)]
+pub(in crate::sites) enum RequestKind {
+    Put,
+    List,
+    Get,
+    Delete,
+}
+
+/// The live counters behind [`Requests`].
+#[derive(Debug, Default)]
+pub(in crate::sites) struct RequestCounters([AtomicU64; 4]);
+
+impl RequestCounters {
+    pub fn add(&self, kind: RequestKind, count: u64) {
+        self.0[kind as usize].fetch_add(count, Ordering::Relaxed);
+    }
+
+    fn snapshot(&self) -> Requests {
+        let [put, list, get, delete] = self.0.each_ref().map(|n| n.load(Ordering::Relaxed));
+        Requests { put, list, get, delete }
+    }
+}
+
+impl Sites {
+    /// The address of each repository, and the requests sent to it since [`Sites::open`]. Clones share the counters.
+    pub fn requests(&self) -> Vec<(String, Requests)> {
+        let counted = |site: &super::Site| (site.address().to_owned(), site.requests.snapshot());
+        self.sites.iter().map(counted).collect()
+    }
+}
