@@ -111,7 +111,10 @@ fn replaced(node: &Node) -> Vec<String> {
 /// primary cut that record, and no server ever writes its rest.
 fn copied_for_a_cut_record_only(node: &Node) {
     let log = std::fs::read_to_string(node.log()).expect("a log");
-    if !log.contains("has never written that") {
+    // If the new primary has reached the next segment by the time the standby asks for it, the
+    // standby streams that one, goes back for the record's start, and finds no such file.
+    let skipped_a_segment = node.postgres_log().contains("could not open file \"pg_wal/0");
+    if !log.contains("has never written that") && !skipped_a_segment {
         not_copied(node);
     }
 }

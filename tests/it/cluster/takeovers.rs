@@ -257,9 +257,8 @@ async fn crashes_do_not_walk_through_the_cluster() {
         let primary = cluster.primary().await;
         primary.tree().postmaster().signal(libc::SIGKILL);
         let after = cluster.new_epoch(before.epoch()).await;
-        if round == 0 {
-            assert_ne!(after.primary(), before.primary(), "the first crash fails over");
-        } else {
+        // Within the bound any member may win, the crashed one included.
+        if round > 0 {
             assert_eq!(after.primary(), before.primary(), "crash {round} stays where it is");
         }
     }
