@@ -187,20 +187,8 @@ fn read_restore(s: &mut Section) -> Option<RestoreCommands> {
     None
 }
 
-/// Secrets stand in files of their own: this one is shown to people.
 fn read_site(mut s: Section, base: &Path, problems: &mut Vec<Problem>) -> Option<Place> {
-    let address = s.required_text("address", "\"s3://BUCKET/PATH\"");
-    let site = Place {
-        address: address.unwrap_or_default(),
-        endpoint: s.text("endpoint", "\"https://10.0.0.5:9000\""),
-        region: s.text("region", "\"eu-central-1\""),
-        account: s.text("account", "\"AKIA...\""),
-        secret: None,
-        secret_file: s.path("secret_file", "\"/etc/quorate/backup.key\"", base),
-        credentials: s.text("credentials", "\"instance\""),
-        authority_file: s.path("authority_file", "\"/etc/quorate/store.crt\"", base),
-        plain_http: s.flag("plain_http", false),
-    };
+    let site = Place::read(&mut s, base);
     let clean = s.is_clean();
     s.finish(problems);
     clean.then_some(site)

@@ -1,9 +1,14 @@
 //! Where backups go, as the operator writes it: what can be told without asking anybody.
 
+mod validate;
+
 use std::fmt;
 use std::path::{Component, Path, PathBuf};
 
 use serde::Deserialize;
+
+use super::reader::Section;
+pub use validate::is_container_endpoint;
 
 /// One site, as the operator writes it.
 #[derive(Clone, Default, PartialEq, Eq, Deserialize)]
@@ -22,12 +27,34 @@ pub struct Place {
     /// A file with the secret, read anew when the store refuses it. For S3 it may have the form of
     /// `~/.aws/credentials`, with account and session token.
     pub secret_file: Option<PathBuf>,
-    /// `instance`: ask the cloud's machine for credentials, at its metadata address.
+    /// The profile to use from a `secret_file` in the format of `~/.aws/credentials`.
+    pub profile: Option<String>,
+    /// The source of temporary credentials: `instance`, or for S3 also `web_identity` or `container`.
     pub credentials: Option<String>,
+    /// S3: the URL of that source, if it is not the default.
+    pub credentials_endpoint: Option<String>,
+    /// The role to assume with a web identity.
+    pub role_arn: Option<String>,
+    /// A file with the web identity token, or with the authorization token of a container endpoint.
+    pub token_file: Option<PathBuf>,
     /// Certificates, in PEM, that sign the store's, beside those that the system trusts.
     pub authority_file: Option<PathBuf>,
     /// Allows `http://` to other machines: everybody on the way sees names and sizes, and can remove objects.
     pub plain_http: bool,
+    /// An HTTP proxy: `http://HOST:PORT`.
+    pub proxy: Option<String>,
+    /// A file with `USER:PASSWORD` for the proxy.
+    pub proxy_secret_file: Option<PathBuf>,
+    /// S3: put the bucket into the host name instead of the path.
+    pub virtual_hosted: bool,
+    /// S3: `AES256`, `aws:kms` or `aws:kms:dsse`.
+    pub server_side_encryption: Option<String>,
+    /// S3: the KMS key. Implies `aws:kms`.
+    pub kms_key_id: Option<String>,
+    /// The storage class (Azure: access tier) of new objects.
+    pub storage_class: Option<String>,
+    /// Never delete objects.
+    pub append_only: bool,
 }
 
 impl fmt::Debug for Place {
@@ -61,6 +88,32 @@ pub struct Target {
 }
 
 impl Place {
+    /// Reads a `[[backup.site]]` section. Secrets are in files of their own, because this one is shown to people.
+    pub(super) fn read(s: &mut Section, base: &Path) -> Self {
+        Self {
+            address: s.required_text("address", "\"s3://BUCKET/PATH\"").unwrap_or_default(),
+            endpoint: s.text("endpoint", "\"https://10.0.0.5:9000\""),
+            region: s.text("region", "\"eu-central-1\""),
+            account: s.text("account", "\"AKIA...\""),
+            secret: None,
+            secret_file: s.path("secret_file", "\"/etc/quorate/backup.secret\"", base),
+            profile: s.text("profile", "\"backup\""),
+            credentials: s.text("credentials", "\"instance\""),
+            credentials_endpoint: s.text("credentials_endpoint", "\"https://sts.example.com\""),
+            role_arn: s.text("role_arn", "\"arn:aws:iam::123456789012:role/backup\""),
+            token_file: s.path("token_file", "\"/var/run/secrets/token\"", base),
+            authority_file: s.path("authority_file", "\"/etc/quorate/store.crt\"", base),
+            plain_http: s.flag("plain_http", false),
+            proxy: s.text("proxy", "\"http://10.0.0.2:3128\""),
+            proxy_secret_file: s.path("proxy_secret_file", "\"/etc/quorate/proxy.secret\"", base),
+            virtual_hosted: s.flag("virtual_hosted", false),
+            server_side_encryption: s.text("server_side_encryption", "\"aws:kms\""),
+            kms_key_id: s.text("kms_key_id", "\"alias/backup\""),
+            storage_class: s.text("storage_class", "\"STANDARD_IA\""),
+            append_only: s.flag("append_only", false),
+        }
+    }
+
     /// Takes the address apart.
     ///
     /// # Errors
@@ -107,79 +160,6 @@ impl Place {
         self.credentials.as_deref() == Some("instance")
     }
 
-    /// Everything that is wrong with it alone.
-    fn problems(&self) -> Vec<String> {
-        let target = match self.target() {
-            Ok(target) => target,
-            Err(problem) => return vec![problem],
-        };
-        let mut problems = Vec::new();
-        let mut tell = |what: &str| problems.push(format!("site {}: {what}", self.address));
-        let secret = self.secret.is_some() || self.secret_file.is_some();
-        let set = [
-            ("endpoint", self.endpoint.is_some()),
-            ("region", self.region.is_some()),
-            ("account", self.account.is_some()),
-            ("secret", secret),
-            ("credentials", self.credentials.is_some()),
-            ("authority_file", self.authority_file.is_some()),
-        ];
-        let unused: &[&str] = match target.kind {
-            Kind::Directory(_) => &set.map(|(key, _)| key),
-            Kind::S3 => &[],
-            Kind::Google => &["region", "account"],
-            Kind::Azure => &["region"],
-        };
-        for (key, _) in set.iter().filter(|(key, set)| *set && unused.contains(key)) {
-            tell(&format!("`{key}` means nothing there: remove it"));
-        }
-        if matches!(target.kind, Kind::Directory(_)) {
-            return problems;
-        }
-        // With S3 it may be in the file as well.
-        let needed = match target.kind {
-            Kind::S3 => self.credentials.is_none() && self.secret_file.is_none(),
-            kind => kind == Kind::Azure,
-        };
-        if needed && self.account.is_none() {
-            tell("`account` is missing");
-        }
-        match self.credentials.as_deref() {
-            None if !secret => tell(
-                "there are no credentials: set `secret` or `secret_file`, \
-                 or `credentials = \"instance\"` to ask the cloud's machine",
-            ),
-            None => {}
-            Some("instance") if secret => {
-                tell("there are a secret and `credentials = \"instance\"`: remove one");
-            }
-            Some("instance") => {}
-            Some(other) => tell(&format!(
-                "`credentials = \"{other}\"`: only \"instance\" is known; credentials of your own are \
-                 `account` and `secret`"
-            )),
-        }
-        if self.secret.is_some() && self.secret_file.is_some() {
-            tell("there are `secret` and `secret_file`: remove one");
-        }
-        if let Some(endpoint) = &self.endpoint {
-            match endpoint.split_once("://") {
-                Some(("https", host)) if !host.is_empty() => {}
-                Some(("http", host)) if !host.is_empty() => {
-                    if !self.plain_http && !is_local(host) {
-                        tell(&format!(
-                            "`endpoint = \"{endpoint}\"` is not encrypted: use https://, or set `plain_http = true`"
-                        ));
-                    }
-                }
-                _ => tell(&format!(
-                    "`endpoint = \"{endpoint}\"`: write https://HOST or https://HOST:PORT"
-                )),
-            }
-        }
-        problems
-    }
-
     /// Why two sites are one place, or would be lost as one.
     fn same_as(&self, other: &Self) -> Option<String> {
         let (a, b) = (self.target().ok()?, other.target().ok()?);
@@ -203,16 +183,6 @@ impl Place {
             )
         })
     }
-}
-
-/// `HOST`, `HOST:PORT` with what may follow: it is this machine.
-fn is_local(host: &str) -> bool {
-    let host = host.split('/').next().unwrap_or_default();
-    let host = match host.strip_prefix('[') {
-        Some(v6) => v6.split(']').next().unwrap_or_default(),
-        None => host.split(':').next().unwrap_or_default(),
-    };
-    host == "localhost" || host.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback())
 }
 
 /// Everything that is wrong with these sites, as far as it can be told without asking them. Each problem names its
@@ -274,12 +244,81 @@ mod tests {
             problems(&[place])
         };
         type Change = fn(&mut Place);
-        let cases: [(Change, &str); 12] = [
+        let cases: &[(Change, &str)] = &[
             (|_| {}, ""),
             (|p| p.secret = None, "no credentials"),
             (|p| p.account = None, "`account` is missing"),
             (|p| p.credentials = Some("instance".into()), "remove one"),
-            (|p| p.credentials = Some("env".into()), "only \"instance\""),
+            (|p| p.credentials = Some("env".into()), "\"web_identity\""),
+            (
+                |p| p.endpoint = Some("https://u:hunter2@store.example".into()),
+                "contains credentials",
+            ),
+            (|p| p.endpoint = Some("https://store example".into()), "https://HOST"),
+            (|p| p.endpoint = Some("https://store.example:99999".into()), "https://HOST"),
+            (|p| p.region = Some("eu west".into()), "`region = "),
+            (|p| p.proxy = Some("http://proxy.example:3128".into()), ""),
+            (|p| p.proxy = Some("http://u:hunter2@proxy.example".into()), "`proxy_secret_file`"),
+            (|p| p.proxy = Some("u:hunter2@proxy.example".into()), "`proxy_secret_file`"),
+            (|p| p.proxy = Some("socks5://proxy.example".into()), "http://HOST:PORT"),
+            (|p| p.proxy_secret_file = Some("/s".into()), "needs `proxy`"),
+            (
+                |p| {
+                    (p.proxy, p.endpoint) =
+                        (Some("http://p".into()), Some("http://localhost".into()))
+                },
+                "plain_http",
+            ),
+            (|p| p.profile = Some("p".into()), "needs `secret_file`"),
+            (|p| p.role_arn = Some("r".into()), "web_identity"),
+            (|p| p.token_file = Some("/t".into()), "web_identity"),
+            (|p| (p.secret, p.credentials) = (None, Some("container".into())), ""),
+            (|p| (p.secret, p.credentials) = (None, Some("web_identity".into())), ""),
+            (
+                |p| (p.address, p.credentials) = ("az://b".into(), Some("container".into())),
+                "only for S3",
+            ),
+            (
+                |p| {
+                    (p.endpoint, p.credentials) =
+                        (Some("https://s".into()), Some("web_identity".into()))
+                },
+                "`credentials_endpoint` is missing",
+            ),
+            (
+                |p| {
+                    (p.credentials_endpoint, p.credentials) =
+                        (Some("http://s".into()), Some("web_identity".into()))
+                },
+                "not encrypted",
+            ),
+            (|p| p.virtual_hosted = true, ""),
+            (
+                |p| (p.virtual_hosted, p.endpoint) = (true, Some("https://10.0.0.1".into())),
+                "host name",
+            ),
+            (|p| (p.virtual_hosted, p.address) = (true, "s3://a.b".into()), "dot"),
+            (|p| p.server_side_encryption = Some("kms".into()), "\"aws:kms\""),
+            (|p| p.kms_key_id = Some("alias/a".into()), ""),
+            (|p| p.kms_key_id = Some("a\r\nb: c".into()), "`kms_key_id = "),
+            (
+                |p| {
+                    (p.kms_key_id, p.server_side_encryption) =
+                        (Some("k".into()), Some("AES256".into()))
+                },
+                "aws:kms",
+            ),
+            (|p| p.storage_class = Some("GLACIER_IR".into()), ""),
+            (|p| p.storage_class = Some("GLACIER".into()), "archive class"),
+            (|p| p.storage_class = Some("deep_archive".into()), "archive class"),
+            (
+                |p| (p.address, p.storage_class) = ("az://b".into(), Some("Archive".into())),
+                "archive class",
+            ),
+            (
+                |p| (p.address, p.kms_key_id) = ("az://b".into(), Some("k".into())),
+                "`kms_key_id` means nothing",
+            ),
             (|p| p.secret_file = Some("/s".into()), "remove one"),
             (|p| p.endpoint = Some("store.example".into()), "https://HOST"),
             (|p| p.endpoint = Some("http://store.example".into()), "plain_http"),
@@ -288,8 +327,9 @@ mod tests {
             (|p| p.address = "/backup".into(), "`account` means nothing there"),
             (|p| p.address = "gs://b".into(), "`account` means nothing there"),
         ];
-        for (at, (change, expected)) in cases.into_iter().enumerate() {
-            let found = set(change);
+        for (at, (change, expected)) in cases.iter().enumerate() {
+            let found = set(*change);
+            assert!(!found.concat().contains("hunter2"), "{found:?}");
             assert_eq!(found.is_empty(), expected.is_empty(), "{at}: {found:?}");
             assert!(
                 expected.is_empty() || found.iter().any(|p| p.contains(expected)),

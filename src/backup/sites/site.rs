@@ -1,6 +1,7 @@
 //! One site: each request to it with a deadline, and what is known of it.
 
 mod deletion;
+mod read_back;
 pub(super) mod requests;
 
 use std::collections::BTreeMap;
@@ -13,15 +14,17 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::{StreamExt as _, stream};
+use futures_util::StreamExt as _;
 use object_store::path::Path as Name;
-use object_store::{GetOptions, ObjectStore, PutMode, PutOptions};
+use object_store::{GetOptions, PutMode};
 use tokio::time::{Instant, timeout};
 
 use super::Object;
 use super::place::{Kind, Place, Target};
-use super::store;
-use super::trouble::{Cause, Trouble, judge};
+use super::store::Store;
+use super::trouble::{Cause, Refusal, Trouble, judge};
+use deletion::DeletionState;
+use read_back::ReadBack;
 use requests::{RequestCounters, RequestKind};
 
 /// How long a store may take to answer, beside the time for the content.
@@ -69,7 +72,7 @@ struct Lacking {
 pub(super) struct Site {
     place: Place,
     target: Target,
-    store: Mutex<Option<Arc<dyn ObjectStore>>>,
+    store: Mutex<Option<Arc<Store>>>,
     /// Device and inode of a directory when it was seen last.
     root: Mutex<Option<(u64, u64)>>,
     /// It refuses to write what is there already.
@@ -79,7 +82,10 @@ pub(super) struct Site {
     /// Counts what it has said.
     answers: AtomicU64,
     requests: Arc<RequestCounters>,
-    deletion_refused: Mutex<Option<String>>,
+    deletion: Mutex<DeletionState>,
+    read_back: Mutex<ReadBack>,
+    /// False once the store has rejected the checksum header and accepted the same write without it.
+    checksums: AtomicBool,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -98,7 +104,9 @@ impl Site {
             lacking: Mutex::default(),
             answers: AtomicU64::new(0),
             requests: Arc::default(),
-            deletion_refused: Mutex::default(),
+            deletion: Mutex::default(),
+            read_back: Mutex::default(),
+            checksums: AtomicBool::new(true),
         }
     }
 
@@ -134,7 +142,8 @@ impl Site {
 
     /// Why it does not work, if it does not.
     pub fn why(&self) -> Option<String> {
-        lock(&self.record).why.clone()
+        let why = lock(&self.record).why.clone();
+        why.or_else(|| self.read_back_failure())
     }
 
     /// Remembers that it lacks an object, or has another content by this name.
@@ -179,7 +188,7 @@ impl Site {
     }
 
     /// The store, opened where it is not yet.
-    async fn store(&self) -> Result<Arc<dyn ObjectStore>, Trouble> {
+    async fn store(&self) -> Result<Arc<Store>, Trouble> {
         if let Kind::Directory(path) = &self.target.kind {
             let silent = |_| Trouble::new(Cause::Silent, "the directory does not answer");
             timeout(ANSWER, self.see(path)).await.map_err(silent)??;
@@ -187,8 +196,9 @@ impl Site {
         if let Some(store) = lock(&self.store).clone() {
             return Ok(store);
         }
-        let store = store::open(&self.place, &self.target).await;
-        let store = store.map_err(|why| Trouble::new(Cause::Lasting, why))?;
+        let store = Store::open(&self.place, &self.target, self.requests.clone()).await;
+        let store =
+            Arc::new(store.map_err(|error| Trouble::new(Cause::Lasting, error.to_string()))?);
         *lock(&self.store) = Some(store.clone());
         Ok(store)
     }
@@ -217,16 +227,27 @@ impl Site {
         Ok(())
     }
 
-    /// Asks the store, within this time. If it refuses us, once more with settings and files read anew.
-    async fn ask<T, F>(
+    /// Sends a request within a timeout, and records the outcome in the repository's health.
+    async fn ask<T, F>(&self, limit: Duration, what: impl Fn(Arc<Store>) -> F) -> Result<T, Trouble>
+    where
+        F: Future<Output = object_store::Result<T>>,
+    {
+        let answer = self.request(limit, true, what).await;
+        self.judge(answer.as_ref().err());
+        answer
+    }
+
+    /// Sends a request within a timeout. With `reload`, a refused request is repeated once with credentials and
+    /// certificates read again.
+    async fn request<T, F>(
         &self,
         limit: Duration,
-        what: impl Fn(Arc<dyn ObjectStore>) -> F,
+        mut reload: bool,
+        what: impl Fn(Arc<Store>) -> F,
     ) -> Result<T, Trouble>
     where
         F: Future<Output = object_store::Result<T>>,
     {
-        let mut anew = false;
         loop {
             let asked = async {
                 let store = self.store().await?;
@@ -237,14 +258,11 @@ impl Site {
                 Err(Trouble::new(Cause::Silent, why))
             });
             match &answer {
-                Err(trouble) if trouble.cause == Cause::Lasting && !anew => {
-                    anew = true;
+                Err(trouble) if trouble.cause == Cause::Lasting && reload => {
+                    reload = false;
                     *lock(&self.store) = None;
                 }
-                _ => {
-                    self.judge(answer.as_ref().err());
-                    return answer;
-                }
+                _ => return answer,
             }
         }
     }
@@ -276,23 +294,50 @@ impl Site {
     }
 
     async fn put(&self, name: &str, content: &Bytes, mode: PutMode) -> Result<(), Trouble> {
-        let put = |store: Arc<dyn ObjectStore>| {
-            self.requests.add(RequestKind::Put, 1);
-            let options = PutOptions { mode: mode.clone(), ..PutOptions::default() };
-            let content = content.clone();
-            async move { store.put_opts(&Name::from(name), content.into(), options).await.map(drop) }
+        let (limit, mode) = (limit(content.len() as u64), &mode);
+        let put = |checksum| {
+            self.request(limit, true, move |store: Arc<Store>| async move {
+                store.put(name, content.clone(), mode.clone(), checksum).await
+            })
         };
-        self.ask(limit(content.len() as u64), put).await
+        let checksum = self.checksums.load(Ordering::Relaxed);
+        let mut answer = put(checksum).await;
+        // Object Lock requires the checksum header, and some stores reject it, each with an error of its own.
+        if self.target.kind == Kind::S3
+            && answer.as_ref().is_err_and(|trouble| trouble.refusal == Some(Refusal::BadRequest))
+        {
+            let other = put(!checksum).await;
+            if other.as_ref().err().is_none_or(|trouble| trouble.cause == Cause::Exists) {
+                self.checksums.store(!checksum, Ordering::Relaxed);
+                answer = other;
+            } else if other.as_ref().is_err_and(|trouble| trouble.cause == Cause::Unsupported) {
+                // The store may know neither checksums nor conditions.
+                answer = other;
+            }
+        }
+        self.judge(answer.as_ref().err());
+        answer
     }
 
-    /// Writes an object anew, whatever is there.
+    /// Writes an object, replacing any that has this name.
     pub async fn replace(&self, name: &str, content: &Bytes) -> Result<(), Trouble> {
-        self.put(name, content, PutMode::Overwrite).await
+        self.put(name, content, PutMode::Overwrite).await?;
+        self.read_back(name, content).await
     }
 
-    /// Writes an object, if there is none of this name. The same content is no trouble: an answer may have been
-    /// lost.
+    /// Writes an object unless one of this name exists. The same content is no error: a response may have been lost.
     pub async fn create(&self, name: &str, content: &Bytes) -> Result<(), Trouble> {
+        match self.put_new(name, content).await {
+            Ok(()) => self.read_back(name, content).await,
+            // A store that corrupts objects must not look like a second writer when the write is retried.
+            Err(trouble) if trouble.cause == Cause::Exists => {
+                Err(self.read_back_failure_of(name).unwrap_or(trouble))
+            }
+            Err(trouble) => Err(trouble),
+        }
+    }
+
+    async fn put_new(&self, name: &str, content: &Bytes) -> Result<(), Trouble> {
         if self.conditions.load(Ordering::Relaxed) {
             match self.put(name, content, PutMode::Create).await {
                 Err(trouble) if trouble.cause == Cause::Exists => {}
@@ -305,12 +350,14 @@ impl Site {
         match self.get(name, None).await? {
             Some(there) if there == content => Ok(()),
             // The rest of a write that ended too early.
-            Some(there) if content.starts_with(&there) => self.replace(name, content).await,
-            Some(_) => Err(Trouble::new(Cause::Exists, "it is there with another content")),
-            None if self.conditions.load(Ordering::Relaxed) => {
-                Err(Trouble::new(Cause::Soon, "somebody else is writing it"))
+            Some(there) if content.starts_with(&there) => {
+                self.put(name, content, PutMode::Overwrite).await
             }
-            None => self.replace(name, content).await,
+            Some(_) => Err(Trouble::new(Cause::Exists, "it is there with another content")),
+            None if self.conditions.load(Ordering::Relaxed) => Err(self
+                .read_back_failure_of(name)
+                .unwrap_or_else(|| Trouble::new(Cause::Soon, "somebody else is writing it"))),
+            None => self.put(name, content, PutMode::Overwrite).await,
         }
     }
 
@@ -320,11 +367,12 @@ impl Site {
         name: &str,
         range: Option<Range<u64>>,
     ) -> Result<Option<Bytes>, Trouble> {
-        let get = |store: Arc<dyn ObjectStore>| {
-            self.requests.add(RequestKind::Get, 1);
+        let get = |store: Arc<Store>| {
+            store.count(RequestKind::Get, 1);
             let options = GetOptions::new().with_range(range.clone());
             async move {
-                let found = within(ANSWER, store.get_opts(&Name::from(name), options)).await??;
+                let found =
+                    within(ANSWER, store.objects.get_opts(&Name::from(name), options)).await??;
                 let length = found.range.end - found.range.start;
                 within(limit(length), found.bytes()).await?
             }
@@ -351,12 +399,12 @@ impl Site {
         after: &str,
         add: &impl Fn(&mut T, Object),
     ) -> Result<T, Trouble> {
-        let list = |store: Arc<dyn ObjectStore>| async move {
-            self.requests.add(RequestKind::List, 1);
+        let list = |store: Arc<Store>| async move {
+            store.count(RequestKind::List, 1);
             let prefix = Some(Name::from(prefix)).filter(|prefix| !prefix.is_root());
             let mut found = match after {
-                "" => store.list(prefix.as_ref()),
-                after => store.list_with_offset(prefix.as_ref(), &Name::from(after)),
+                "" => store.objects.list(prefix.as_ref()),
+                after => store.objects.list_with_offset(prefix.as_ref(), &Name::from(after)),
             };
             let mut all = T::default();
             while let Some(object) = within(ANSWER * 3, found.next()).await?.transpose()? {
@@ -374,32 +422,13 @@ impl Site {
 
     /// The names of what is directly below a prefix and has something below it.
     pub async fn folders(&self, prefix: &str) -> Result<Vec<String>, Trouble> {
-        let list = |store: Arc<dyn ObjectStore>| async move {
-            self.requests.add(RequestKind::List, 1);
+        let list = |store: Arc<Store>| async move {
+            store.count(RequestKind::List, 1);
             let prefix = Some(Name::from(prefix)).filter(|prefix| !prefix.is_root());
-            let found = store.list_with_delimiter(prefix.as_ref()).await?.common_prefixes;
+            let found = store.objects.list_with_delimiter(prefix.as_ref()).await?.common_prefixes;
             Ok(found.iter().filter_map(|path| path.filename().map(str::to_owned)).collect())
         };
         self.ask(ANSWER * 3, list).await
-    }
-
-    /// Removes objects. One that is gone already is no trouble.
-    pub async fn remove(&self, names: &[String]) -> Result<(), Trouble> {
-        let remove = |store: Arc<dyn ObjectStore>| {
-            self.requests.add(RequestKind::Delete, names.len() as u64);
-            let names: Vec<_> = names.iter().map(|name| Ok(Name::from(name.as_str()))).collect();
-            async move {
-                let mut gone = store.delete_stream(stream::iter(names).boxed());
-                while let Some(answer) = within(ANSWER * 3, gone.next()).await? {
-                    match answer {
-                        Err(said) if judge(&said).cause != Cause::Missing => return Err(said),
-                        _ => {}
-                    }
-                }
-                Ok(())
-            }
-        };
-        self.ask(WHOLE, remove).await
     }
 }
 

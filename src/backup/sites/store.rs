@@ -1,193 +1,320 @@
-//! From a site's settings to the store that answers there.
+//! Builds the client of a repository from its settings, and writes and deletes objects through it.
 //!
-//! Only what the operator names is asked. The libraries would look for credentials in other places, follow
-//! redirections, and take proxies from the environment: none of this happens here.
+//! Only the servers that the settings name are contacted. The libraries would otherwise search for credentials, follow
+//! redirects and take proxies from the environment. The one exception is Google with `credentials = "instance"`, which
+//! prefers gcloud's application default credentials if that file exists.
 
-use std::path::Path;
+mod directory;
+pub(super) mod http;
+mod secret_file;
+pub(super) mod temporary;
+
+use std::io;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
-use object_store::aws::AmazonS3Builder;
-use object_store::azure::MicrosoftAzureBuilder;
-use object_store::client::{HttpClient, HttpConnector};
+use bytes::Bytes;
+use futures_util::{StreamExt as _, stream};
+use object_store::aws::{AmazonS3Builder, Checksum};
+use object_store::azure::{AzureConfigKey, MicrosoftAzureBuilder};
 use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::local::LocalFileSystem;
+use object_store::path::Path as Name;
 use object_store::prefix::PrefixStore;
-use object_store::{BackoffConfig, ClientOptions, ObjectStore, RetryConfig};
+use object_store::{
+    Attribute, Attributes, BackoffConfig, ObjectStore, PutMode, PutOptions, RetryConfig,
+};
 
 use super::place::{Kind, Place, Target};
+use super::site::requests::{RequestCounters, RequestKind};
+use super::trouble::{Cause, judge, root_cause};
+use http::{ClientSettings, Connector};
+use secret_file::StaticCredentials;
 
-/// How long a connection may take to stand.
-const CONNECT: Duration = Duration::from_secs(5);
-/// How long a connection may wait for its next request. Stores close theirs after some 20 seconds.
-const IDLE: Duration = Duration::from_secs(15);
+/// The settings of a repository do not lead to a client.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum OpenError {
+    #[error("`{option} = \"{}\"` cannot be read: {error}", path.display())]
+    File { option: &'static str, path: PathBuf, error: io::Error },
+    #[error("`account` is missing: it is neither in the settings nor in `secret_file`")]
+    NoAccount,
+    #[error(
+        "`account` or the session token in `secret_file` contains a space or a special character"
+    )]
+    MalformedAccount,
+    #[error("`secret_file` has no profile \"{0}\" with a secret key: correct `profile`")]
+    NoProfile(String),
+    #[error("`{option}` is missing, and {variable} is not in the environment: set one of them")]
+    MissingOption { option: &'static str, variable: &'static str },
+    #[error(
+        "the container credentials endpoint is not encrypted and not local: use https://, or set `plain_http = true`"
+    )]
+    ContainerEndpoint,
+    #[error("`authority_file` contains no certificate: it must be in PEM format")]
+    NoAuthority,
+    #[error(
+        "this host has no CA certificates for HTTPS: install the package ca-certificates, or set `authority_file`"
+    )]
+    NoCaCertificates,
+    #[error("`proxy_secret_file` has no colon: write USER:PASSWORD")]
+    ProxyLogin,
+    #[error("could not create the HTTP client: {}", root_cause(.0))]
+    Client(reqwest::Error),
+    #[error("its settings are not accepted: {0}")]
+    Settings(#[from] object_store::Error),
+}
 
-/// Opens connections: to the store, and to nobody else.
+/// An open repository.
 #[derive(Debug)]
-struct Connector {
-    authority: Option<Vec<u8>>,
+pub(super) struct Store {
+    /// Reads and listings go here directly.
+    pub objects: Arc<dyn ObjectStore>,
+    /// The same S3 bucket, for stores that reject the checksum header.
+    without_checksum: Option<Arc<dyn ObjectStore>>,
+    /// Set for a directory, with its canonical path.
+    directory: Option<(Arc<LocalFileSystem>, PathBuf)>,
+    attributes: Attributes,
+    requests: Arc<RequestCounters>,
 }
 
-impl HttpConnector for Connector {
-    fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
-        let failed = |error: reqwest::Error| object_store::Error::Generic {
-            store: "HTTP client",
-            source: error.into(),
-        };
-        // Another part of the process may have named it: it is the same.
-        #[allow(deprecated, reason = "the other provider needs CMake and minutes of build")]
-        let provider = rustls::crypto::ring::default_provider();
-        _ = provider.install_default();
-        let authority = match &self.authority {
-            Some(pem) => reqwest::Certificate::from_pem_bundle(pem).map_err(failed)?,
-            None => Vec::new(),
-        };
-        let client = reqwest::Client::builder()
-            .no_proxy()
-            .redirect(reqwest::redirect::Policy::none())
-            .tls_certs_merge(authority)
-            .connect_timeout(CONNECT)
-            .pool_idle_timeout(IDLE)
-            .http1_only()
-            .user_agent(concat!("quorate/", env!("CARGO_PKG_VERSION")))
-            .build();
-        Ok(HttpClient::new(client.map_err(failed)?))
+async fn read(option: &'static str, path: Option<&Path>) -> Result<Option<String>, OpenError> {
+    let Some(path) = path else { return Ok(None) };
+    let content = tokio::fs::read(path).await;
+    let content =
+        content.map_err(|error| OpenError::File { option, path: path.to_owned(), error })?;
+    Ok(Some(String::from_utf8_lossy(&content).into_owned()))
+}
+
+async fn client_settings(place: &Place) -> Result<ClientSettings, OpenError> {
+    let mut settings = ClientSettings::default();
+    if let Some(pem) = read("authority_file", place.authority_file.as_deref()).await? {
+        let certificates = reqwest::Certificate::from_pem_bundle(pem.as_bytes()).ok();
+        settings.authorities =
+            certificates.filter(|all| !all.is_empty()).ok_or(OpenError::NoAuthority)?;
+    }
+    if let Some(proxy) = &place.proxy {
+        let login = read("proxy_secret_file", place.proxy_secret_file.as_deref()).await?;
+        settings.set_proxy(proxy, login.as_deref())?;
+    }
+    Ok(settings)
+}
+
+/// Amazon's own endpoint of a service in the repository's region.
+fn aws_endpoint(service: &str, place: &Place) -> String {
+    let region = place.region.as_deref().unwrap_or("us-east-1");
+    let country = if region.starts_with("cn-") { ".cn" } else { "" };
+    format!("https://{service}.{region}.amazonaws.com{country}")
+}
+
+/// The S3 endpoint, which includes the bucket in virtual-hosted style.
+fn s3_endpoint(place: &Place, bucket: &str) -> String {
+    let endpoint = place.endpoint.clone().unwrap_or_else(|| aws_endpoint("s3", place));
+    let endpoint = endpoint.trim_end_matches('/');
+    match place.virtual_hosted {
+        true => endpoint.replacen("://", &format!("://{bucket}."), 1),
+        false => endpoint.to_owned(),
     }
 }
 
-/// What proves to a store who asks.
-#[derive(Default)]
-struct Proof {
-    account: Option<String>,
-    secret: Option<String>,
-    token: Option<String>,
-}
-
-impl Proof {
-    /// From the settings and the file that they name. The file may have the form of AWS's own.
-    fn new(place: &Place, file: Option<&str>) -> Self {
-        let account = place.account.clone();
-        let Some(text) = file else {
-            return Self { account, secret: place.secret.clone(), token: None };
-        };
-        let entry = |key: &str| {
-            let mut lines = text.lines().filter_map(|line| line.split_once('='));
-            lines.find(|(name, _)| name.trim() == key).map(|(_, value)| value.trim().to_owned())
-        };
-        match entry("aws_secret_access_key") {
-            Some(secret) => Self {
-                account: entry("aws_access_key_id").or(account),
-                secret: Some(secret),
-                token: entry("aws_session_token"),
-            },
-            None => Self { account, secret: Some(text.trim().to_owned()), token: None },
-        }
-    }
-}
-
-/// The store of a site. Its files are read anew.
-///
-/// # Errors
-/// A file cannot be read, or the settings are no store's. The text says which.
-pub(super) async fn open(place: &Place, target: &Target) -> Result<Arc<dyn ObjectStore>, String> {
-    let read = async |key: &str, path: &Path| {
-        let content = tokio::fs::read(path).await;
-        content.map_err(|error| format!("`{key} = \"{}\"` cannot be read: {error}", path.display()))
-    };
-    let file = match &place.secret_file {
-        Some(path) => Some(String::from_utf8_lossy(&read("secret_file", path).await?).into_owned()),
-        None => None,
-    };
-    let authority = match &place.authority_file {
-        Some(path) => Some(read("authority_file", path).await?),
-        None => None,
-    };
-    let proof = Proof::new(place, file.as_deref());
-    if target.kind == Kind::S3 && !place.of_instance() && proof.account.is_none() {
-        return Err(
-            "`account` is missing: it is neither in the settings nor in `secret_file`".to_owned()
-        );
-    }
-    build(place, target, proof, authority)
-        .map_err(|error| format!("its settings are not accepted: {error}"))
-}
-
-fn build(
+/// Adds credentials and the options that only S3 has.
+fn s3_builder(
     place: &Place,
-    target: &Target,
-    proof: Proof,
-    authority: Option<Vec<u8>>,
-) -> object_store::Result<Arc<dyn ObjectStore>> {
-    fn below(store: impl ObjectStore, path: &str) -> Arc<dyn ObjectStore> {
-        if path.is_empty() { Arc::new(store) } else { Arc::new(PrefixStore::new(store, path)) }
+    credentials: StaticCredentials,
+    settings: &ClientSettings,
+) -> Result<AmazonS3Builder, OpenError> {
+    let mut builder = AmazonS3Builder::new()
+        .with_virtual_hosted_style_request(place.virtual_hosted)
+        // Not all stores implement DeleteObjects.
+        .with_disable_bulk_delete(true);
+    if let Some(region) = &place.region {
+        builder = builder.with_region(region);
     }
-    // Each try is a request of its own here, with a signature of its own time.
-    let once = RetryConfig {
-        backoff: BackoffConfig::default(),
-        max_retries: 0,
-        retry_timeout: Duration::from_secs(1),
-    };
-    let (bucket, path) = (target.bucket.as_str(), target.path.as_str());
-    let plain = place.endpoint.as_ref().is_some_and(|endpoint| endpoint.starts_with("http://"));
-    let connector = Connector { authority };
-    Ok(match &target.kind {
-        Kind::Directory(path) => Arc::new(LocalFileSystem::new_with_prefix(path)?.with_fsync(true)),
-        Kind::S3 => {
-            let mut store = AmazonS3Builder::new()
-                .with_bucket_name(bucket)
-                .with_allow_http(plain)
-                // Not all stores know how to remove many at once.
-                .with_disable_bulk_delete(true)
-                .with_retry(once)
-                .with_http_connector(connector);
-            if let Some(region) = &place.region {
-                store = store.with_region(region);
-            }
-            if let Some(endpoint) = &place.endpoint {
-                store = store.with_endpoint(endpoint);
-            }
-            if !place.of_instance() {
-                store = store
-                    .with_access_key_id(proof.account.unwrap_or_default())
-                    .with_secret_access_key(proof.secret.unwrap_or_default());
-            }
-            if let Some(token) = proof.token {
-                store = store.with_token(token);
-            }
-            below(store.build()?, path)
+    if let Some(key) = &place.kms_key_id {
+        builder = builder.with_sse_kms_encryption(key);
+    }
+    if let Some(algorithm) = &place.server_side_encryption {
+        builder = builder.with_config("aws_server_side_encryption".parse()?, algorithm);
+    }
+    if let Some(source) = temporary::Source::new(place, |name| std::env::var(name).ok())? {
+        return Ok(builder.with_credentials(Arc::new(temporary::Provider::new(source, settings)?)));
+    }
+    let StaticCredentials { account, secret, token } = credentials;
+    let account = account.ok_or(OpenError::NoAccount)?;
+    // They become header values, and the signer panics on invalid ones.
+    if !account.bytes().chain(token.iter().flat_map(|t| t.bytes())).all(|b| b.is_ascii_graphic()) {
+        return Err(OpenError::MalformedAccount);
+    }
+    builder = builder.with_access_key_id(account).with_secret_access_key(secret);
+    Ok(match token {
+        Some(token) => builder.with_token(token),
+        None => builder,
+    })
+}
+
+fn below(store: impl ObjectStore, path: &str) -> Arc<dyn ObjectStore> {
+    if path.is_empty() { Arc::new(store) } else { Arc::new(PrefixStore::new(store, path)) }
+}
+
+impl Store {
+    /// Opens a repository, reading all files that its settings name. Sends no request.
+    pub async fn open(
+        place: &Place,
+        target: &Target,
+        requests: Arc<RequestCounters>,
+    ) -> Result<Self, OpenError> {
+        let mut attributes = Attributes::new();
+        if let Kind::Directory(path) = &target.kind {
+            let root = tokio::fs::canonicalize(path).await;
+            let root = root.map_err(|error| OpenError::File {
+                option: "address",
+                path: path.clone(),
+                error,
+            })?;
+            let files = Arc::new(LocalFileSystem::new_with_prefix(&root)?);
+            let directory = Some((files.clone(), root));
+            return Ok(Self {
+                objects: files,
+                without_checksum: None,
+                directory,
+                attributes,
+                requests,
+            });
         }
-        Kind::Google => {
-            let mut store = GoogleCloudStorageBuilder::new()
-                .with_bucket_name(bucket)
-                .with_retry(once)
-                .with_http_connector(connector);
-            if let Some(endpoint) = &place.endpoint {
-                store = store.with_base_url(endpoint.trim_end_matches('/'));
-            }
-            if !place.of_instance() {
-                store = store.with_service_account_key(proof.secret.unwrap_or_default());
-            }
-            below(store.build()?, path)
+        if let Some(class) = &place.storage_class {
+            attributes.insert(Attribute::StorageClass, class.clone().into());
         }
-        Kind::Azure => {
-            let mut store = MicrosoftAzureBuilder::new()
-                .with_container_name(bucket)
-                .with_account(proof.account.unwrap_or_default())
-                .with_allow_http(plain)
-                .with_retry(once)
-                .with_http_connector(connector);
-            if let Some(endpoint) = &place.endpoint {
-                store = store.with_endpoint(endpoint.clone());
+        let secret_file = read("secret_file", place.secret_file.as_deref()).await?;
+        let credentials = StaticCredentials::new(place, secret_file.as_deref())?;
+        let settings = client_settings(place).await?;
+        let (bucket, path) = (target.bucket.as_str(), target.path.as_str());
+        let endpoint = match target.kind {
+            Kind::S3 => Some(s3_endpoint(place, bucket)),
+            _ => place.endpoint.clone(),
+        };
+        let connector =
+            Connector { client: settings.client(endpoint.as_deref())?, requests: requests.clone() };
+        // The callers retry, so that each attempt gets a fresh signature.
+        let no_retry = RetryConfig {
+            backoff: BackoffConfig::default(),
+            max_retries: 0,
+            retry_timeout: Duration::from_secs(1),
+        };
+        let mut without_checksum = None;
+        let objects = match target.kind {
+            Kind::S3 => {
+                let builder = s3_builder(place, credentials, &settings)?
+                    .with_bucket_name(bucket)
+                    .with_endpoint(endpoint.unwrap_or_default())
+                    .with_retry(no_retry)
+                    .with_http_connector(connector);
+                without_checksum = Some(below(builder.clone().build()?, path));
+                // Object Lock requires a checksum. SHA-256 is computed for the signature anyway.
+                below(builder.with_checksum_algorithm(Checksum::SHA256).build()?, path)
             }
-            if !place.of_instance() {
-                let secret = proof.secret.unwrap_or_default();
-                store = match secret.contains("sig=") {
-                    true => store.with_config(object_store::azure::AzureConfigKey::SasKey, secret),
-                    false => store.with_access_key(secret),
-                };
+            Kind::Google => {
+                let mut builder = GoogleCloudStorageBuilder::new()
+                    .with_bucket_name(bucket)
+                    .with_retry(no_retry)
+                    .with_http_connector(connector);
+                if let Some(endpoint) = &endpoint {
+                    builder = builder.with_base_url(endpoint.trim_end_matches('/'));
+                }
+                if !place.of_instance() {
+                    builder = builder.with_service_account_key(credentials.secret);
+                }
+                below(builder.build()?, path)
             }
-            below(store.build()?, path)
+            _ => {
+                let mut builder = MicrosoftAzureBuilder::new()
+                    .with_container_name(bucket)
+                    .with_account(credentials.account.unwrap_or_default())
+                    .with_retry(no_retry)
+                    .with_http_connector(connector);
+                if let Some(endpoint) = endpoint {
+                    builder = builder.with_endpoint(endpoint);
+                }
+                if !place.of_instance() {
+                    builder = match credentials.secret.contains("sig=") {
+                        true => builder.with_config(AzureConfigKey::SasKey, credentials.secret),
+                        false => builder.with_access_key(credentials.secret),
+                    };
+                }
+                below(builder.build()?, path)
+            }
+        };
+        Ok(Self { objects, without_checksum, directory: None, attributes, requests })
+    }
+
+    /// Counts an operation on a directory. The HTTP client counts the requests to object stores.
+    pub fn count(&self, kind: RequestKind, operations: usize) {
+        if self.directory.is_some() {
+            self.requests.add(kind, operations as u64);
         }
+    }
+
+    /// Writes an object. `checksum` matters for S3 only.
+    pub async fn put(
+        &self,
+        name: &str,
+        content: Bytes,
+        mode: PutMode,
+        checksum: bool,
+    ) -> object_store::Result<()> {
+        let name = Name::from(name);
+        self.count(RequestKind::Put, 1);
+        if let Some((files, root)) = &self.directory {
+            let (root, path) = (root.clone(), files.path_to_filesystem(&name)?);
+            let overwrite = mode == PutMode::Overwrite;
+            return blocking(move || directory::write(&root, &path, &content, overwrite)).await;
+        }
+        let objects = self.without_checksum.as_ref().filter(|_| !checksum).unwrap_or(&self.objects);
+        let options =
+            PutOptions { mode, attributes: self.attributes.clone(), ..PutOptions::default() };
+        objects.put_opts(&name, content.into(), options).await.map(drop)
+    }
+
+    /// Deletes objects, and returns how many of them the store did not report as missing.
+    pub async fn delete(&self, names: &[String]) -> object_store::Result<usize> {
+        self.count(RequestKind::Delete, names.len());
+        let names = names.iter().map(|name| Name::from(name.as_str()));
+        if let Some((files, _)) = &self.directory {
+            let paths = names.map(|name| files.path_to_filesystem(&name));
+            let paths = paths.collect::<Result<Vec<_>, _>>()?;
+            return blocking(move || directory::delete(&paths)).await;
+        }
+        let names: Vec<_> = names.map(Ok).collect();
+        let mut results = self.objects.delete_stream(stream::iter(names).boxed());
+        let mut deleted = 0;
+        while let Some(result) = results.next().await {
+            match result {
+                Ok(_) => deleted += 1,
+                Err(error) if judge(&error).cause == Cause::Missing => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(deleted)
+    }
+
+    /// Removes the leftovers of killed writes and empty folders below `prefix`. Object stores have neither.
+    pub async fn sweep(&self, prefix: &str) -> object_store::Result<usize> {
+        let Some((files, root)) = &self.directory else { return Ok(0) };
+        let folder = match prefix {
+            "" => root.clone(),
+            prefix => files.path_to_filesystem(&Name::from(prefix))?,
+        };
+        blocking(move || Ok(directory::sweep(&folder, SystemTime::now()))).await
+    }
+}
+
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> object_store::Result<T> {
+    tokio::task::spawn_blocking(work).await?.map_err(|error| match error.kind() {
+        io::ErrorKind::AlreadyExists => {
+            object_store::Error::AlreadyExists { path: String::new(), source: error.into() }
+        }
+        _ => object_store::Error::Generic { store: "directory", source: error.into() },
     })
 }
 
@@ -196,15 +323,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_has_the_secret_alone_or_all_of_it() {
-        let place = Place { account: Some("mine".to_owned()), ..Place::default() };
-        let alone = Proof::new(&place, Some("a/b+c=\n"));
-        assert_eq!(alone.account.as_deref(), Some("mine"));
-        assert_eq!(alone.secret.as_deref(), Some("a/b+c="));
-        let form =
-            "[default]\naws_access_key_id = id\naws_secret_access_key=s=\naws_session_token = t\n";
-        let all = Proof::new(&place, Some(form));
-        let all = [all.account, all.secret, all.token].map(Option::unwrap);
-        assert_eq!(all, ["id", "s=", "t"]);
+    fn amazons_endpoint_follows_region_and_style() {
+        let endpoint = |region: &str, virtual_hosted| {
+            let place =
+                Place { region: Some(region.to_owned()), virtual_hosted, ..Place::default() };
+            s3_endpoint(&place, "b")
+        };
+        assert_eq!(endpoint("eu-west-1", false), "https://s3.eu-west-1.amazonaws.com");
+        assert_eq!(endpoint("eu-west-1", true), "https://b.s3.eu-west-1.amazonaws.com");
+        assert_eq!(endpoint("cn-north-1", false), "https://s3.cn-north-1.amazonaws.com.cn");
     }
 }

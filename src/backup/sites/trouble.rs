@@ -1,8 +1,12 @@
-//! What a store's refusal means, and what to do about it.
+//! Classifies the errors of a store and adds a hint for the operator.
 
-use std::error::Error as _;
+use std::error::Error;
+use std::io::{self, ErrorKind};
 
 use object_store::Error as Said;
+
+use super::store::http::ResponseError;
+use super::store::temporary::CredentialsError;
 
 /// What follows from a refusal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,22 +29,45 @@ pub(super) enum Cause {
     Foreign,
 }
 
+/// Refusals to which the caller has a specific reaction.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Refusal {
+    /// The credentials are valid, but a permission or a retention policy forbids the operation. Holds the error code.
+    Denied(String),
+    /// The store objects to the form of the request, possibly to a header.
+    BadRequest,
+}
+
 /// A refusal.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Trouble {
     pub cause: Cause,
     /// For people, with what to do where that is known.
     pub why: String,
+    pub refusal: Option<Refusal>,
 }
 
 impl Trouble {
     pub fn new(cause: Cause, why: impl Into<String>) -> Self {
-        Self { cause, why: why.into() }
+        Self { cause, why: why.into(), refusal: None }
+    }
+
+    fn with(self, refusal: Refusal) -> Self {
+        Self { refusal: Some(refusal), ..self }
     }
 }
 
-/// What stands between two marks.
-fn between<'a>(text: &'a str, from: &str, to: &str) -> Option<&'a str> {
+fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
+    std::iter::successors(Some(error), |error| (*error).source())
+}
+
+/// The innermost error of a chain. The outer ones only add URLs and names of libraries.
+pub(super) fn root_cause<'a>(error: &'a (dyn Error + 'static)) -> &'a (dyn Error + 'static) {
+    causes(error).last().unwrap_or(error)
+}
+
+/// The text between two marks.
+pub(super) fn between<'a>(text: &'a str, from: &str, to: &str) -> Option<&'a str> {
     text.split_once(from)?.1.split_once(to).map(|(found, _)| found)
 }
 
@@ -52,6 +79,23 @@ pub(super) fn judge(said: &Said) -> Trouble {
         }
         Said::InvalidPath { .. } => return Trouble::new(Cause::Lasting, said.to_string()),
         _ => {}
+    }
+    let root = root_cause(said);
+    if let Some(error) = root.downcast_ref::<CredentialsError>() {
+        let cause = if error.is_transient { Cause::Soon } else { Cause::Lasting };
+        return Trouble::new(cause, error.to_string());
+    }
+    if let Some(error) = root.downcast_ref::<ResponseError>() {
+        return Trouble::new(Cause::Lasting, error.to_string());
+    }
+    if let Said::Generic { store: "directory", .. } = said
+        && let Some(error) = root.downcast_ref::<io::Error>()
+        && matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem)
+    {
+        let why = format!(
+            "the directory is not writable: {error}. Check its permissions and mount options"
+        );
+        return Trouble::new(Cause::Lasting, why).with(Refusal::Denied(error.kind().to_string()));
     }
     let text = said.to_string();
     // Only HTTP has a status. Directories answer with an error of the system.
@@ -74,17 +118,21 @@ pub(super) fn judge(said: &Said) -> Trouble {
 
 /// No answer came: what the deepest cause was.
 fn on_the_way(said: &Said) -> Trouble {
-    let mut deepest = said.to_string();
-    let mut next = said.source();
-    while let Some(error) = next {
-        deepest = error.to_string();
-        next = error.source();
+    let deepest = root_cause(said).to_string();
+    if causes(said).any(|error| error.to_string().starts_with("tunnel error")) {
+        if deepest.contains("authorization required") {
+            return Trouble::new(Cause::Lasting, ResponseError::ProxyAuthentication.to_string());
+        }
+        let why = format!(
+            "could not connect through the proxy: {deepest}. Check `proxy` and its access rules"
+        );
+        return Trouble::new(Cause::Soon, why);
     }
     if deepest.starts_with("Wanted range starting at") {
         return Trouble::new(Cause::Short, deepest);
     }
     let mend = if deepest.contains("UnknownIssuer") || deepest.contains("unknown issuer") {
-        ": put the certificate of who signed the store's into `authority_file`"
+        ": put the certificate of the store's CA into `authority_file`"
     } else if deepest.contains("NotValidYet") || deepest.contains("not valid yet") {
         ": is this machine's clock right?"
     } else {
@@ -105,6 +153,7 @@ fn answered(text: &str) -> Trouble {
     let detail = between(text, "<AuthenticationErrorDetail>", "</AuthenticationErrorDetail>");
     let detail = detail.unwrap_or_default();
     let lasting = |mend: &str| Trouble::new(Cause::Lasting, format!("{mend} ({code})"));
+    let denied = |hint: &str| lasting(hint).with(Refusal::Denied(code.to_owned()));
     let clock = || {
         let theirs = between(text, "<ServerTime>", "</ServerTime>");
         let theirs = theirs.map(|time| format!(": there it is {time}")).unwrap_or_default();
@@ -119,7 +168,30 @@ fn answered(text: &str) -> Trouble {
         "BlobAlreadyExists" | "PreconditionFailed" | "ConditionNotMet" => {
             Trouble::new(Cause::Exists, "it is there")
         }
-        "NotImplemented" => Trouble::new(Cause::Unsupported, format!("{status}: {message}")),
+        "NotImplemented" => Trouble::new(Cause::Unsupported, format!("{status}: {message}"))
+            .with(Refusal::BadRequest),
+        "InvalidObjectState" | "BlobArchived" | "BlobBeingRehydrated" => lasting(
+            "an object is in an archive storage class and cannot be read: restore it in the store, and remove the \
+             lifecycle rule that archived it",
+        ),
+        "InvalidStorageClass" => {
+            lasting("the store does not offer this `storage_class`: correct or remove it")
+        }
+        _ if code.starts_with("KMS.") && code.contains("Throttl") => {
+            Trouble::new(Cause::Soon, format!("the KMS is throttling requests ({code})"))
+        }
+        _ if code.to_ascii_lowercase().starts_with("kms") || message.contains("kms:") => lasting(
+            "the KMS key cannot be used: check `kms_key_id`, and allow kms:GenerateDataKey and kms:Decrypt for it",
+        ),
+        "BlobImmutableDueToPolicy"
+        | "BlobImmutableDueToLegalHold"
+        | "RetentionPolicyNotMet"
+        | "ObjectUnderActiveHold"
+        | "ObjectLocked" => denied("a retention policy of the store protects the object"),
+        "BadDigest" | "XAmzContentChecksumMismatch" | "XAmzContentSHA256Mismatch" => Trouble::new(
+            Cause::Soon,
+            format!("the data was corrupted on its way to the store ({code})"),
+        ),
         "RequestTimeTooSkewed" => clock(),
         "AuthenticationFailed" if detail.contains("date header") => clock(),
         "ExpiredToken" | "ExpiredTokenException" | "TokenRefreshRequired" | "RequestExpired" => {
@@ -137,8 +209,9 @@ fn answered(text: &str) -> Trouble {
         "AuthorizationFailure" => lasting(
             "the store refuses these credentials, or this machine's address: check `account` and `secret`, and its rules",
         ),
-        "AccessDenied" | "AuthorizationPermissionMismatch" => lasting(
-            "the credentials do not suffice: they need the rights to list, read, write and remove objects there",
+        "AccessDenied" | "AuthorizationPermissionMismatch" => denied(
+            "permission denied: the credentials must be allowed to list, read and write objects. If a bucket \
+             policy requires encryption, set `server_side_encryption`",
         ),
         "NoSuchBucket" | "ContainerNotFound" => {
             lasting("there is no such bucket: make it, or correct `address`")
@@ -149,9 +222,6 @@ fn answered(text: &str) -> Trouble {
             let region = between(text, "<Region>", "</Region>");
             let region = region.map(|region| format!(": set `region = \"{region}\"`"));
             lasting(&format!("the bucket is in another region{}", region.unwrap_or_default()))
-        }
-        _ if status.starts_with("301") || status.starts_with("307") => {
-            lasting("the store sends us elsewhere: correct `region` or `endpoint`")
         }
         _ if status.starts_with("401") => lasting("the store does not accept the credentials"),
         // Whatever answers there, it does not say that this object is missing.
@@ -164,7 +234,13 @@ fn answered(text: &str) -> Trouble {
         _ => {
             let more = [code, message].into_iter().filter(|part| !part.is_empty());
             let more: String = more.map(|part| format!(", {part}")).collect();
-            Trouble::new(Cause::Soon, format!("it answers `{status}`{more}"))
+            let trouble = Trouble::new(Cause::Soon, format!("it answers `{status}`{more}"));
+            match status.get(..3) {
+                Some("400") if code == "RequestTimeout" => trouble,
+                Some("400" | "501") => trouble.with(Refusal::BadRequest),
+                Some("403" | "405") => trouble.with(Refusal::Denied(status.to_owned())),
+                _ => trouble,
+            }
         }
     }
 }

@@ -1,12 +1,94 @@
-//! Repositories in which objects cannot be deleted.
+//! Deletion of objects, and repositories that do not allow it.
+//!
+//! A repository that refuses deletions still holds every backup, so the refusal is a warning and not a failure.
 
-use super::{Site, lock};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::time::{Instant, timeout};
+
+use super::{ANSWER, Site, WHOLE, lock};
 use crate::Sites;
+use crate::sites::store::Store;
+use crate::sites::trouble::{Refusal, Trouble};
+
+/// Objects per batch. Each batch has its own timeout.
+const BATCH: usize = 200;
+/// How often credentials are read again while deletions are refused.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(600);
+
+/// The outcome of the last deletion.
+#[derive(Debug, Default)]
+pub(super) struct DeletionState {
+    /// The store's error code, if it refused.
+    refused: Option<String>,
+    reloaded: Option<Instant>,
+    /// Expired backups that the repository has kept. Their data must not be deleted before they are.
+    kept_backups: BTreeSet<String>,
+}
+
+fn is_backup(name: &str) -> bool {
+    name.rsplit('/').nth(1) == Some("backup")
+}
 
 impl Site {
-    /// False if the repository refused the last deletion.
+    /// False if the repository is append-only, or refused the last deletion.
     pub fn can_delete(&self) -> bool {
-        lock(&self.deletion_refused).is_none()
+        !self.place.append_only && lock(&self.deletion).refused.is_none()
+    }
+
+    /// Deletes objects. It is not an error if one is missing, or if the repository keeps them: see [`Site::can_delete`].
+    pub async fn remove(&self, names: &[String]) -> Result<(), Trouble> {
+        if self.place.append_only || names.is_empty() {
+            return Ok(());
+        }
+        let (kept, was_refused) = {
+            let mut state = lock(&self.deletion);
+            if state.reloaded.is_some_and(|at| at.elapsed() > RELOAD_INTERVAL) {
+                state.reloaded = Some(Instant::now());
+                *lock(&self.store) = None;
+            }
+            (Vec::from_iter(state.kept_backups.iter().cloned()), state.refused.is_some())
+        };
+        // One request is enough to find out that deletions are still refused.
+        let (first, rest) = names.split_at(usize::from(was_refused));
+        let batches: Vec<&[String]> =
+            kept.chunks(1).chain(first.chunks(1)).chain(rest.chunks(BATCH)).collect();
+        for batch in batches {
+            let delete = |store: Arc<Store>| async move { store.delete(batch).await };
+            let result = self.request(ANSWER * 6, !was_refused, delete).await;
+            let mut state = lock(&self.deletion);
+            match result {
+                Ok(deleted) => {
+                    state.kept_backups.retain(|name| !batch.contains(name));
+                    if deleted > 0 {
+                        (state.refused, state.reloaded) = (None, None);
+                    }
+                    self.judge(None);
+                }
+                Err(Trouble { refusal: Some(Refusal::Denied(code)), .. }) => {
+                    state.refused = Some(code);
+                    state.reloaded.get_or_insert_with(Instant::now);
+                    state.kept_backups.extend(names.iter().filter(|name| is_backup(name)).cloned());
+                    return Ok(());
+                }
+                Err(trouble) => {
+                    self.judge(Some(&trouble));
+                    return Err(trouble);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn sweep(&self, prefix: &str) -> usize {
+        if self.place.append_only || self.rests() {
+            return 0;
+        }
+        let swept = async { self.store().await.ok()?.sweep(prefix).await.ok() };
+        timeout(WHOLE, swept).await.ok().flatten().unwrap_or(0)
     }
 }
 
@@ -21,8 +103,19 @@ impl Sites {
     /// One warning for each repository that refuses deletions and is not configured as append-only.
     pub fn warnings(&self) -> Vec<String> {
         let warning = |site: &Site| {
-            Some(format!("{}: {}", site.address(), lock(&site.deletion_refused).as_ref()?))
+            let code = lock(&site.deletion).refused.clone()?;
+            Some(format!(
+                "{}: deleting objects is not permitted ({code}). Backups continue, but nothing expires there: \
+                 allow deletion, or set `append_only = true`",
+                site.address()
+            ))
         };
         self.sites.iter().filter_map(warning).collect()
+    }
+
+    /// Removes temporary files of killed writes, and empty folders, from directory repositories once they are a day
+    /// old. Returns their number. Whatever cannot be removed stays until the next call.
+    pub async fn sweep(&self) -> usize {
+        join_all(self.sites.iter().map(|site| site.sweep(&self.base))).await.into_iter().sum()
     }
 }

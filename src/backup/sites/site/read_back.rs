@@ -1,0 +1,136 @@
+//! A repository is trusted only after a write to it has been read back.
+//!
+//! The check uses the first real object that a process writes. It therefore needs no permission to delete and leaves
+//! nothing behind. Until it passes, every write to the repository is checked and fails.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::StreamExt as _;
+use object_store::path::Path as Name;
+
+use super::requests::RequestKind;
+use super::{ANSWER, Site, WHOLE, lock, within};
+use crate::sites::store::Store;
+use crate::sites::trouble::{Cause, Trouble};
+
+/// Smallest object with a range that touches neither of its ends.
+const RANGE_OBJECT_MIN: usize = 3;
+const RANGE_MAX: usize = 4096;
+
+#[derive(Debug, Default)]
+pub(super) enum ReadBack {
+    #[default]
+    Pending,
+    /// Kept apart from other failures, which any successful request clears.
+    Failed {
+        object: String,
+        why: String,
+    },
+    Passed,
+}
+
+impl Site {
+    /// Checks an object that has just been written, unless an earlier one has passed.
+    pub(super) async fn read_back(&self, name: &str, content: &Bytes) -> Result<(), Trouble> {
+        if matches!(*lock(&self.read_back), ReadBack::Passed) {
+            return Ok(());
+        }
+        let trouble = match self.find_fault(name, content).await {
+            Ok(None) => {
+                let mut state = lock(&self.read_back);
+                match *state {
+                    _ if content.len() >= RANGE_OBJECT_MIN => *state = ReadBack::Passed,
+                    // This object is too small to show that the fault is gone.
+                    ReadBack::Failed { ref why, .. } => {
+                        return Err(Trouble::new(Cause::Lasting, why));
+                    }
+                    _ => {}
+                }
+                return Ok(());
+            }
+            // Worth a retry: the store may be eventually consistent, or another process may have deleted the object.
+            Ok(Some(fault)) => Trouble::new(Cause::Soon, fault),
+            Err(trouble) if trouble.cause == Cause::Lasting => trouble,
+            // An outage says nothing about how the store treats objects.
+            Err(trouble) => return Err(trouble),
+        };
+        let why = format!("a write could not be read back: {}", trouble.why);
+        let mut state = lock(&self.read_back);
+        if !matches!(*state, ReadBack::Passed) {
+            *state = ReadBack::Failed { object: name.to_owned(), why: why.clone() };
+        }
+        Err(Trouble { why, ..trouble })
+    }
+
+    /// The reason why the last check failed.
+    pub(super) fn read_back_failure(&self) -> Option<String> {
+        match &*lock(&self.read_back) {
+            ReadBack::Failed { why, .. } => Some(why.clone()),
+            _ => None,
+        }
+    }
+
+    /// The failure of the last check, if that was a check of this object.
+    pub(super) fn read_back_failure_of(&self, name: &str) -> Option<Trouble> {
+        match &*lock(&self.read_back) {
+            ReadBack::Failed { object, why } if object == name => {
+                Some(Trouble::new(Cause::Soon, why))
+            }
+            _ => None,
+        }
+    }
+
+    /// Uses the object in the three ways that a restore does.
+    async fn find_fault(
+        &self,
+        name: &str,
+        content: &Bytes,
+    ) -> Result<Option<&'static str>, Trouble> {
+        match self.get(name, None).await? {
+            None => {
+                return Ok(Some("the store accepted an object and then reported it as missing"));
+            }
+            Some(found) if found != content => {
+                return Ok(Some("the store returned different content than was written"));
+            }
+            Some(_) => {}
+        }
+        if content.len() >= RANGE_OBJECT_MIN {
+            let start = content.len() / 2;
+            let end = (start + RANGE_MAX).min(content.len() - 1);
+            let found = self.get(name, Some(start as u64..end as u64)).await?;
+            if found != Some(content.slice(start..end)) {
+                return Ok(Some("the store returned the wrong bytes for a range request"));
+            }
+        }
+        Ok(match self.listed_size(name).await? {
+            None => Some("the store does not show a new object in listings"),
+            Some(size) if size != content.len() as u64 => {
+                Some("the store lists an object with the wrong size")
+            }
+            Some(_) => None,
+        })
+    }
+
+    /// Lists from just before `name`, which takes one request however many objects there are.
+    async fn listed_size(&self, name: &str) -> Result<Option<u64>, Trouble> {
+        let folder = &name.rsplit_once('/').map(|(folder, _)| Name::from(folder));
+        let last = name.char_indices().next_back().map_or(0, |(at, _)| at);
+        let (before, name) = (&Name::from(&name[..last]), &Name::from(name));
+        let list = |store: Arc<Store>| async move {
+            store.count(RequestKind::List, 1);
+            let mut objects = match before.is_root() || Some(before) == folder.as_ref() {
+                true => store.objects.list(folder.as_ref()),
+                false => store.objects.list_with_offset(folder.as_ref(), before),
+            };
+            while let Some(object) = within(ANSWER * 3, objects.next()).await?.transpose()? {
+                if object.location == *name {
+                    return Ok(Some(object.size));
+                }
+            }
+            Ok(None)
+        };
+        self.ask(WHOLE, list).await
+    }
+}
