@@ -3,6 +3,7 @@
 #[path = "../../../../tests/it/support/port.rs"]
 mod port;
 
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
@@ -97,11 +98,39 @@ fn text(path: &Path) -> &str {
     path.to_str().expect("UTF-8")
 }
 
+fn copy(from: &Path, to: &Path) {
+    let status = Command::new("cp").arg("-a").args([from, to]).status().expect("cp");
+    assert!(status.success(), "cp {from:?} {to:?}: {status}");
+}
+
+/// A data directory fresh from initdb, which takes longer than most tests. It is shared by all
+/// tests that use the same binaries, user and locale.
+fn template() -> PathBuf {
+    let mut key = DefaultHasher::new();
+    let binary = program("postgres");
+    let changed = binary.metadata().and_then(|about| about.modified()).expect("postgres");
+    let environment = ["LC_ALL", "LC_COLLATE", "LC_CTYPE", "LANG", "TZ"].map(std::env::var_os);
+    (binary, changed, user(), environment).hash(&mut key);
+    let cache = Path::new(env!("CARGO_TARGET_TMPDIR"));
+    let template = cache.join(format!("initdb-{:016x}", key.finish()));
+    if !template.exists() {
+        let (_root, dir, _) = place();
+        run("initdb", &["-D", text(&dir), "-U", "postgres", "-A", "trust", "--no-sync"]);
+        std::fs::create_dir_all(cache).expect("a directory");
+        let staged = tempfile::tempdir_in(cache).expect("a directory");
+        copy(&dir, &staged.path().join("data"));
+        // Another test may have been faster.
+        let renamed = std::fs::rename(staged.path().join("data"), &template);
+        assert!(template.exists(), "{renamed:?}");
+    }
+    template
+}
+
 impl Postgres {
     /// A new primary, with an ordinary user.
     pub fn primary() -> Postgres {
         let (root, dir, port) = place();
-        run("initdb", &["-D", text(&dir), "-U", "postgres", "-A", "trust", "--no-sync"]);
+        copy(&template(), &dir);
         let hba = "local all all trust\nhost all app all scram-sha-256\nhost all postgres all trust\n\
                    host replication all all trust\n";
         std::fs::write(dir.join("pg_hba.conf"), hba).expect("pg_hba.conf");
