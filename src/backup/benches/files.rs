@@ -6,6 +6,8 @@
 //! `cargo bench -p quorate-backup -- --megabytes 1000 --rounds 3`, or with `--only-s3`. After the last round pgbench
 //! runs for `--load 60` seconds before a third backup.
 //!
+//! `--relations 100000` adds so many relation files of one page.
+//!
 //! `scripts/barman.sh` prints what to add to `PATH` for Barman.
 
 // Real processes take real time.
@@ -346,6 +348,12 @@ fn main() {
          FROM generate_series(1, {}) g",
         megabytes * 3700
     ));
+    // A sequence is the cheapest relation with a file. Batches fit into the lock table.
+    for batch in 0..number("--relations", 0).div_ceil(2000) {
+        server.ask(&format!(
+            "DO $$ BEGIN FOR n IN 1..2000 LOOP EXECUTE format('CREATE SEQUENCE s{batch}_%s', n); END LOOP; END $$"
+        ));
+    }
     for sql in ["VACUUM", "CHECKPOINT"] {
         server.ask(sql);
     }
