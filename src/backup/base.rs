@@ -8,6 +8,7 @@
 //!   server    the session in which PostgreSQL knows of the backup
 //!   scan      what of a data directory belongs to it
 //!   known     what sites have already
+//!   index     the files of the previous backup, in little memory
 //!   work      threads that read, compare, seal and write
 //!   read      parts of files while somebody writes to them
 //!   page      checksums and positions of PostgreSQL's pages
@@ -19,6 +20,7 @@
 //! ```
 
 mod bytes;
+mod index;
 pub(crate) mod known;
 pub(crate) mod manifest;
 pub(crate) mod pace;

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use futures_util::{StreamExt as _, stream};
 use tracing::warn;
 
+use super::index::Files;
 use super::manifest::{Backups, Kind, Manifest, Name, Pack, Place, Seen};
 use super::pack::{self, Contents};
 use crate::{Error, Seal, Sites};
@@ -15,18 +16,13 @@ const ASKED: usize = 8;
 /// How many contents of packs are kept in memory.
 const SHELF: usize = 12;
 
-/// A file as it is known.
-#[derive(Debug, Default)]
-struct File {
-    parts: Vec<Option<Place>>,
-    bytes: u64,
-    seen: Option<Seen>,
-}
-
 /// What is there already.
 #[derive(Default)]
 pub struct Known {
-    files: BTreeMap<Name, File>,
+    /// The files of the newest backup.
+    files: Files,
+    /// Parts that an interrupted backup has written since, by file and number.
+    newer: BTreeMap<Name, BTreeMap<u32, Place>>,
     /// The name of the newest backup, if there is one.
     pub newest: Option<String>,
 }
@@ -119,6 +115,7 @@ impl Known {
         let whole: Vec<bool> = (0..packs.all.len() as u32).map(whole).collect();
         // A file that is not read keeps its damaged pages, and nobody would count them.
         let is_good = manifest.summary.is_good();
+        self.files = Files::with_capacity(manifest.list.entries.len());
         for entry in manifest.list.entries {
             if let Kind::File { bytes, mut parts, seen } = entry.kind {
                 let mut seen = seen.filter(|_| is_good);
@@ -127,32 +124,29 @@ impl Known {
                         (*part, seen) = (None, None);
                     }
                 }
-                self.files.insert(entry.path, File { parts, bytes, seen });
+                self.files.add(&entry.path, &parts, bytes, seen);
             }
         }
+        self.files.sort();
     }
 
     /// The parts that a pack has.
     fn add(&mut self, contents: &Contents, pack: u32) {
         for nth in 0..contents.len() {
             let Ok(part) = contents.part(nth) else { continue };
-            let file = self.files.entry(Name(part.path)).or_default();
-            let at = part.nth as usize;
-            if file.parts.len() <= at {
-                file.parts.resize(at + 1, None);
-            }
-            (file.parts[at], file.seen) = (Some(Place(pack, nth)), None);
+            self.newer.entry(Name(part.path)).or_default().insert(part.nth, Place(pack, nth));
         }
     }
 
     /// Has everything written once more.
     pub fn forget(&mut self) {
-        self.files.clear();
+        (self.files, self.newer) = Default::default();
     }
 
     /// Where a part of a file is, as it was last.
     pub fn part(&self, path: &Name, nth: usize) -> Option<Place> {
-        self.files.get(path)?.parts.get(nth).copied().flatten()
+        let newer = self.newer.get(path).and_then(|parts| parts.get(&u32::try_from(nth).ok()?));
+        newer.copied().or_else(|| self.files.get(path)?.parts.get(nth).copied().flatten())
     }
 
     /// All parts of a file that nobody has written to since.
@@ -162,9 +156,9 @@ impl Known {
         bytes: u64,
         seen: Option<Seen>,
     ) -> Option<&[Option<Place>]> {
-        let file = self.files.get(path)?;
+        let file = self.files.get(path).filter(|_| !self.newer.contains_key(path))?;
         let same = seen.is_some() && file.seen == seen && file.bytes == bytes;
-        same.then_some(&file.parts[..])
+        same.then_some(file.parts)
     }
 }
 

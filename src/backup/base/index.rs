@@ -1,0 +1,62 @@
+//! The files of the previous backup, by name. It stays in memory for a whole backup, so it is
+//! three flat arrays: a map with an allocation for each name and list takes three times as much.
+
+use std::ops::Range;
+
+use super::manifest::{Name, Place, Seen};
+
+/// One file.
+pub(super) struct File<'a> {
+    pub parts: &'a [Option<Place>],
+    pub bytes: u64,
+    pub seen: Option<Seen>,
+}
+
+struct Row {
+    name: Range<u32>,
+    parts: Range<u32>,
+    bytes: u64,
+    seen: Option<Seen>,
+}
+
+#[derive(Default)]
+pub(super) struct Files {
+    rows: Vec<Row>,
+    names: Vec<u8>,
+    parts: Vec<Option<Place>>,
+}
+
+fn append<T: Copy>(all: &mut Vec<T>, more: &[T]) -> Range<u32> {
+    let offset = |length| u32::try_from(length).expect("a manifest has at most 1 GiB");
+    let start = offset(all.len());
+    all.extend_from_slice(more);
+    start..offset(all.len())
+}
+
+fn slice<'a, T>(all: &'a [T], range: &Range<u32>) -> &'a [T] {
+    &all[range.start as usize..range.end as usize]
+}
+
+impl Files {
+    pub fn with_capacity(files: usize) -> Self {
+        Self { rows: Vec::with_capacity(files), ..Self::default() }
+    }
+
+    /// Adds a file. It is found only after [`Files::sort`].
+    pub fn add(&mut self, name: &Name, parts: &[Option<Place>], bytes: u64, seen: Option<Seen>) {
+        let (name, parts) = (append(&mut self.names, &name.0), append(&mut self.parts, parts));
+        self.rows.push(Row { name, parts, bytes, seen });
+    }
+
+    pub fn sort(&mut self) {
+        let names = &self.names;
+        self.rows.sort_unstable_by_key(|row| slice(names, &row.name));
+    }
+
+    pub fn get(&self, name: &Name) -> Option<File<'_>> {
+        let found =
+            self.rows.binary_search_by_key(&&name.0[..], |row| slice(&self.names, &row.name));
+        let row = &self.rows[found.ok()?];
+        Some(File { parts: slice(&self.parts, &row.parts), bytes: row.bytes, seen: row.seen })
+    }
+}
