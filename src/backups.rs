@@ -24,6 +24,8 @@ mod command;
 pub mod copy;
 pub mod fetch;
 pub mod follow;
+mod limits;
+pub mod paused;
 pub mod recover;
 pub mod spool;
 mod stream;

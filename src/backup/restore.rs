@@ -12,7 +12,7 @@
 //! ```
 
 mod choice;
-mod fetch;
+pub(crate) mod fetch;
 mod fill;
 mod place;
 mod recovery;
@@ -27,7 +27,7 @@ use quorate_postgres::os_user::OsUser;
 
 pub use self::choice::{Choice, Refusal, Window, choose, find, windows};
 pub use self::place::{is_unfinished, running, server_in};
-pub use self::recovery::{Recovery, Target, Then};
+pub use self::recovery::{Recovery, Target, Then, WallMicros};
 use crate::base::manifest::{Manifest, Summary};
 use crate::base::pace::Progress;
 use crate::{Seal, Sites};
@@ -88,7 +88,7 @@ pub struct Job {
     /// User and group of the files, by their numbers, if not those of this process.
     pub owner: Option<(u32, u32)>,
     /// Whose rights to files it has, if not those of this process: then nothing that this user plants on the way, such as
-    /// a link, leads it anywhere else, and the files are the user's.
+    /// a link, leads it anywhere else, and the files are the user's. With `owner` as well, the top directories are made for it first.
     pub user: Option<OsUser>,
     /// How far to replay the log. Without it the caller says so before PostgreSQL starts.
     pub recovery: Option<Recovery>,
@@ -127,9 +127,13 @@ pub async fn restore(
     let manifest = Arc::new(manifest.ok_or_else(|| Error::Absent(job.backup.clone()))?);
     progress.total.store(manifest.summary.data_bytes, Ordering::Relaxed);
     let (whole, order, steps) = (Arc::clone(&manifest), job.clone(), Arc::clone(progress));
-    let begin = move || place::begin(&order, &whole, &steps);
-    let (user, data) = (job.user.clone(), job.data.clone());
-    let place = tokio::task::spawn_blocking(move || acting(user.as_ref(), &data, begin));
+    let begin = move || {
+        if order.user.is_some() && order.owner.is_some() {
+            place::provide(&order, &whole)?;
+        }
+        acting(order.user.as_ref(), &order.data, || place::begin(&order, &whole, &steps))
+    };
+    let place = tokio::task::spawn_blocking(begin);
     let place = Arc::new(place.await.map_err(|_| Error::Stopped)??);
     fill::fill(job, &place, &manifest, sites, seal, progress).await?;
     let (whole, order, steps) = (Arc::clone(&manifest), job.clone(), Arc::clone(progress));

@@ -27,6 +27,7 @@ use crate::postgres::controldata;
 use crate::postgres::files;
 use crate::postgres::history;
 use crate::postgres::os_user::OsUser;
+use crate::postgres::standalone;
 use crate::postgres::wal::Segment;
 
 /// How often is said how far it is.
@@ -164,10 +165,12 @@ async fn from_sites(
         tablespaces: given,
         wal: order.wal.clone(),
         owner: Some((user.uid(), user.gid())),
+        user: Some(user.clone()),
         threads,
         ..restore::Job::default()
     };
     restore::restore(&job, &place.sites, &place.seal, progress).await?;
+    standalone::prepare_member_copy(&order.into, user).map_err(machine)?;
     let binaries = Binaries::find(own.bin_dir.as_deref(), Some(chosen.version / 10_000), user);
     let binaries = binaries.await.map_err(machine)?;
     let bytes = controldata::read(&binaries, user, &order.into).await?.segment_bytes;

@@ -6,15 +6,16 @@
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::ExitCode;
-use std::sync::atomic::Ordering;
 
 use quorate_backup::log::Gatherer;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixListener;
 
+use super::limits::Limits;
 use super::recover::{Order, Watched};
 use crate::postgres::wal::Segment;
 
@@ -23,6 +24,9 @@ const NONE: u8 = b'-';
 const UNKNOWN: u8 = b'!';
 /// Above 125 a recovery stops, and does not take it for the end of the log (PostgreSQL manual, `restore_command`).
 const STOP: u8 = 200;
+
+/// Bytes that are compared or sent at a time. A segment can have 1 GiB.
+const CHUNK: usize = 1 << 20;
 
 /// The first argument of this program, by either of its names, where PostgreSQL runs it.
 pub const TASK: &str = "fetch-log";
@@ -77,18 +81,37 @@ fn get(socket: &Path, name: &str, to: &Path) -> io::Result<bool> {
 
 /// Whether the server has this segment with more of the log in it, since it has streamed. PostgreSQL would put the shorter
 /// one in its place.
-fn has_more(order: &Order<'_>, name: &str, content: &[u8]) -> bool {
+fn has_more(order: &Order<'_>, segment: Segment, fetched: &Path) -> io::Result<bool> {
     // Of an older timeline it may have what a deposed primary wrote.
-    let segment = Segment::parse(name, order.segment_bytes);
-    if segment.is_none_or(|segment| segment.timeline != order.timeline)
-        || content.last() != Some(&0)
-    {
-        return false;
+    if segment.timeline != order.timeline {
+        return Ok(false);
     }
-    let own = order.user.act(|| std::fs::read(order.data.join("pg_wal").join(name))).flatten();
-    own.is_ok_and(|own| {
-        own.len() == content.len() && own != content && own.starts_with(written(content))
-    })
+    let path = order.data.join("pg_wal").join(segment.file_name(order.segment_bytes));
+    let own =
+        order.user.act(|| File::options().read(true).custom_flags(libc::O_NONBLOCK).open(path))?;
+    extends(own?, File::open(fetched)?)
+}
+
+/// Whether `own` equals `fetched` up to the zeros at the end of that, and has more WAL there.
+fn extends(mut own: File, mut fetched: File) -> io::Result<bool> {
+    let mut left = fetched.metadata()?.len();
+    if own.metadata()?.len() != left {
+        return Ok(false);
+    }
+    let (mut ours, mut theirs, mut differs) = (vec![0; CHUNK], vec![0; CHUNK], false);
+    while left > 0 {
+        let length = usize::try_from(left).map_or(CHUNK, |left| left.min(CHUNK));
+        let (ours, theirs) = (&mut ours[..length], &mut theirs[..length]);
+        own.read_exact(ours)?;
+        fetched.read_exact(theirs)?;
+        let content = written(theirs);
+        if !ours.starts_with(content) || (differs && !content.is_empty()) {
+            return Ok(false);
+        }
+        differs |= ours != theirs;
+        left -= length as u64;
+    }
+    Ok(differs)
 }
 
 /// A segment without the zeros at its end.
@@ -102,6 +125,7 @@ fn written(mut segment: &[u8]) -> &[u8] {
 }
 
 /// Answers until it is dropped. A standby that `follows` asks again, whatever the answer is: it only ends for an error.
+/// A promotion is stopped if the WAL has raised one of `limits`: the server would record its own lower values.
 ///
 /// # Errors
 /// The socket fails.
@@ -111,26 +135,46 @@ pub(super) async fn serve(
     order: &Order<'_>,
     watched: &Watched,
     follows: bool,
+    limits: Option<&Limits>,
 ) -> io::Result<()> {
+    let mut has_replayed = false;
     loop {
         let (stream, _) = listener.accept().await?;
         let mut stream = tokio::io::BufReader::new(stream);
         let mut name = String::new();
         stream.read_line(&mut name).await?;
         let name = name.trim();
+        let segment = Segment::parse(name, order.segment_bytes);
+        // After the last record, PostgreSQL asks for history files to find a free timeline.
+        let is_promoting =
+            std::mem::replace(&mut has_replayed, segment.is_some()) && segment.is_none();
+        if let Some(limits) = limits.filter(|_| is_promoting)
+            && limits.clone().raise(order, "").await
+        {
+            let _ = stream
+                .write_all(&[&[UNKNOWN][..], b"restarting with higher limits"].concat())
+                .await;
+            let _ = stream.shutdown().await;
+            continue;
+        }
         // Whoever asks may have been killed: nobody else is told of that.
         let got = if follows { log.follow(name).await } else { log.get(name).await };
         let _ = match got {
             Ok(Some(path)) => {
-                watched.files.fetch_add(1, Ordering::Relaxed);
-                let content = tokio::fs::read(&path).await?;
+                if let Some(segment) = segment {
+                    watched.count_segment(segment.number);
+                }
+                let is_stale =
+                    segment.is_some_and(|segment| has_more(order, segment, &path).unwrap_or(false));
+                let file = tokio::fs::File::open(&path).await?;
+                let head = format!("+{}\n", file.metadata().await?.len());
                 let _ = tokio::fs::remove_file(&path).await;
-                if has_more(order, name, &content) {
+                if is_stale {
                     stream.write_all(&[NONE]).await
                 } else {
-                    let head = format!("+{}\n", content.len());
                     let head = stream.write_all(head.as_bytes()).await;
-                    head.and(stream.write_all(&content).await)
+                    let mut content = tokio::io::BufReader::with_capacity(CHUNK, file);
+                    head.and(tokio::io::copy_buf(&mut content, &mut stream).await.map(drop))
                 }
             }
             Ok(None) => stream.write_all(&[NONE]).await,
@@ -145,5 +189,26 @@ pub(super) async fn serve(
             }
         };
         let _ = stream.shutdown().await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_streamed_segment_is_kept_only_if_it_continues_the_fetched_one() {
+        let segment = |runs: &[(usize, usize)]| {
+            let mut content = vec![0; 3 * CHUNK];
+            runs.iter().for_each(|(from, to)| content[*from..*to].fill(7));
+            let mut file = tempfile::tempfile().unwrap();
+            file.write_all(&content).and_then(|()| io::Seek::rewind(&mut file)).unwrap();
+            file
+        };
+        let keeps = |own, fetched| extends(segment(own), segment(fetched)).unwrap();
+        assert!(keeps(&[(0, 2 * CHUNK + 5)], &[(0, CHUNK + 5)]));
+        assert!(!keeps(&[(0, CHUNK + 5)], &[(0, CHUNK + 5)]));
+        assert!(!keeps(&[(0, CHUNK + 4)], &[(0, CHUNK + 5)]));
+        assert!(!keeps(&[(0, 3 * CHUNK)], &[(0, 5), (CHUNK, CHUNK + 5)]));
     }
 }

@@ -1,8 +1,8 @@
-//! A restored data directory becomes a server that could be started: PostgreSQL replays the log up to the target, ends
-//! there as a primary of a timeline of its own, and is shut down. For a member of a cluster its log ends there instead,
-//! and the cluster has it promoted.
+//! Replays WAL in a restored data directory.
 //!
-//! No client can connect meanwhile, and it does not archive. Only a server that follows another data centre streams.
+//! PostgreSQL runs as a standalone server: no client can connect, and it does not archive. At the target it is either
+//! promoted and shut down ([`recover`]), or stopped with its WAL ending there ([`halt`], [`pause`]). Only the server of a
+//! standby cluster keeps replaying, and may stream.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -21,11 +21,13 @@ use tokio::net::UnixListener;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
+use super::limits::Limits;
+use super::paused::Paused;
 use super::{SUPERUSER, beside, fetch, spool};
 use crate::domain::types::{Lsn, Timeline};
 use crate::postgres::access::{Access, DATABASE};
 use crate::postgres::binaries::Binaries;
-use crate::postgres::conf::{self, OWN_SETTINGS};
+use crate::postgres::conf;
 use crate::postgres::connect::Target as Server;
 use crate::postgres::controldata;
 use crate::postgres::credentials::{Login, Password};
@@ -34,6 +36,7 @@ use crate::postgres::files;
 use crate::postgres::os_user::{Command, OsUser};
 use crate::postgres::outlying;
 use crate::postgres::sql::Session;
+use crate::postgres::standalone;
 
 /// A recovery takes as long as there is log.
 const RECOVERY: Duration = Duration::from_secs(30 * 24 * 3600);
@@ -52,7 +55,9 @@ const RULES: &str = "pg_hba.conf";
 /// Says where a server that follows streams from. It is read anew at a reload, which no option is.
 pub(super) const SOURCE: &str = "source.conf";
 /// The port that the name of the server's socket has.
-pub(super) const PORT: &str = "5432";
+pub(super) const PORT: &str = standalone::PORT;
+/// A target that no WAL reaches.
+const UNREACHABLE: Lsn = Lsn(u64::MAX >> 1);
 
 /// Why it did not become one.
 #[derive(Debug, thiserror::Error)]
@@ -71,6 +76,9 @@ pub enum Error {
     /// The data is not readable.
     #[error(transparent)]
     Control(#[from] controldata::Error),
+    /// The configuration files cannot be rewritten.
+    #[error(transparent)]
+    Configuration(#[from] standalone::Error),
     /// The sites.
     #[error(transparent)]
     Site(#[from] quorate_backup::Error),
@@ -85,7 +93,7 @@ pub enum Error {
         why: String,
     },
     /// PostgreSQL did not get there.
-    #[error("PostgreSQL did not reach the target: {why}\nIts last words:\n{log}")]
+    #[error("PostgreSQL did not reach the target: {why}\nEnd of the server log:\n{log}")]
     Recovery {
         /// What is known of it.
         why: String,
@@ -97,8 +105,10 @@ pub enum Error {
 /// How far it is, for people who wait.
 #[derive(Debug, Default)]
 pub struct Watched {
-    /// Files of the log that PostgreSQL has got.
+    /// Number of distinct WAL segments that PostgreSQL has received.
     pub files: AtomicU64,
+    /// Number of the segment after the newest of them.
+    next_segment: AtomicU64,
     problem: Mutex<Option<String>>,
     away: AtomicBool,
     /// Where the last record began, if the log has ended before the target.
@@ -112,8 +122,15 @@ impl Watched {
         self.finished.load(Ordering::Relaxed)
     }
 
+    /// Counts a segment, unless a restarted replay asks for it again.
+    pub(super) fn count_segment(&self, number: u64) {
+        if self.next_segment.fetch_max(number + 1, Ordering::Relaxed) <= number {
+            self.files.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
     /// What went wrong last, once.
-    pub(super) fn told(&self) -> Option<String> {
+    pub(crate) fn told(&self) -> Option<String> {
         self.problem.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 
@@ -201,15 +218,15 @@ fn ran_out(log: &str) -> Option<Lsn> {
 
 /// Directories of tablespaces that servers of the same cluster have on this machine, and this data has not. Where the log
 /// makes such a tablespace, PostgreSQL would write into their files.
-fn foreign_tablespaces(data: &Path, members: &[PathBuf]) -> BTreeSet<PathBuf> {
+fn foreign_tablespaces(data: &Path, others: BTreeSet<PathBuf>) -> BTreeSet<PathBuf> {
     let system = |data: &Path| {
-        let mut system = [0; 8];
-        let control = fs::File::open(data.join("global/pg_control"));
+        let (mut system, mut options) = ([0; 8], fs::File::options());
+        let control =
+            options.read(true).custom_flags(libc::O_NONBLOCK).open(data.join("global/pg_control"));
         control.and_then(|mut file| file.read_exact(&mut system)).ok().map(|()| system)
     };
     let (own, of) = (outlying::of(data).unwrap_or_default(), system(data));
-    let others = running().into_iter().chain(members.iter().cloned());
-    let others = others.filter(|other| of.is_some() && system(other) == of);
+    let others = others.into_iter().filter(|other| of.is_some() && system(other) == of);
     let theirs = others.flat_map(|other| outlying::of(&other).unwrap_or_default());
     let is_new = |one: &outlying::Outlying| {
         one.tablespace.is_some() && own.iter().all(|own| own.tablespace != one.tablespace)
@@ -226,7 +243,13 @@ fn foreign_tablespaces(data: &Path, members: &[PathBuf]) -> BTreeSet<PathBuf> {
 /// # Errors
 /// The target was not reached. The data directory can be restored again.
 pub async fn halt(order: &Order<'_>, place: &Place, watched: &Watched) -> Result<Lsn, Error> {
-    let end = end_for_time(order, place).await?;
+    let (order, end) = match order.target {
+        // PostgreSQL pauses only at a target, so a first pass finds the last record.
+        Target::Latest => {
+            (&Order { target: Target::Lsn(UNREACHABLE), ..order.clone() }, Some(Lsn(0)))
+        }
+        _ => (order, end_for_time(order, place).await?),
+    };
     let first = halt_at(order, place, watched).await;
     match to_end(order, watched, end).filter(|_| first.is_err()) {
         Some(again) => halt_at(&again, place, watched).await,
@@ -234,30 +257,51 @@ pub async fn halt(order: &Order<'_>, place: &Place, watched: &Watched) -> Result
     }
 }
 
+/// Like [`halt`], and leaves a standalone server that starts read-only at the target.
+///
+/// # Errors
+/// As [`halt`].
+pub async fn pause(order: &Order<'_>, place: &Place, watched: &Watched) -> Result<Lsn, Error> {
+    let end = halt(order, place, watched).await?;
+    let history = log::ancestry(&place.sites, order.timeline).await?;
+    let timeline = history.timeline_of(Lsn(end.0.saturating_sub(1)));
+    let mut required = Limits::read(order, true).await?;
+    required.include_settings(&standalone::settings_of(order.data, order.user)?);
+    let mut required = required.parameters();
+    required.push(("hot_standby", "on".to_owned()));
+    // `pg_wal` also has the history files of later timelines.
+    required.push(("recovery_target_timeline", timeline.to_string()));
+    standalone::finish(order.data, order.user, &required)?;
+    Paused::write(order, end)?;
+    Ok(end)
+}
+
 async fn halt_at(order: &Order<'_>, place: &Place, watched: &Watched) -> Result<Lsn, Error> {
-    let floor = async || {
-        let control = controldata::read(order.binaries, order.user, order.data).await?;
-        Ok::<_, Error>(control.floor)
-    };
-    let mut least = floor().await?;
+    let mut limits = Limits::read(order, true).await?;
     loop {
-        let data = order.data.to_owned();
-        let look = move |spool| -> BoxFuture<'static, Result<Lsn, String>> {
-            Box::pin(async move { waits(&data, spool).await })
+        let look = move |spool| -> BoxFuture<'_, Result<Lsn, String>> {
+            Box::pin(waits(order.data, spool))
         };
-        let end = replay(order, place, watched, How::Waits(&least), look).await?;
-        let end = end.map_err(|why| Error::Recovery { why, log: String::new() })?;
-        // Where the log asks for more connections and the like than there are, PostgreSQL waits for that.
-        let now = floor().await?;
-        if now.iter().all(|(name, value)| least.get(name) >= Some(value)) {
-            let history = log::ancestry(&place.sites, order.timeline).await?;
-            let (wal, bytes) = (order.data.join("pg_wal"), order.segment_bytes);
-            order.user.act(|| cut(&wal, &history, end, bytes)).map_err(at(&wal))??;
-            return Ok(end);
+        let replayed =
+            replay_once(order, place, watched, How::Waits, &mut limits, &mut Some(look)).await;
+        // A hot standby pauses or exits where the WAL requires higher limits.
+        let log = match &replayed {
+            Err(Error::Recovery { log, .. }) => log.as_str(),
+            _ => "",
+        };
+        if limits.raise(order, log).await {
+            continue;
         }
-        least = now;
+        let end = replayed?.map_err(|why| Error::Recovery { why, log: String::new() })?;
+        let history = log::ancestry(&place.sites, order.timeline).await?;
+        let (wal, bytes) = (order.data.join("pg_wal"), order.segment_bytes);
+        order.user.act(|| cut(&wal, &history, end, bytes)).map_err(at(&wal))??;
+        return Ok(end);
     }
 }
+
+/// Changes the `-c` options of a server just before it starts. It is given the directory beside the data.
+pub type Adjust<'a> = &'a (dyn Fn(&Path, &mut Vec<(String, String)>) -> io::Result<()> + Sync);
 
 /// Replays the log as it comes to the sites, for as long as `look` takes: once it can, the server answers reads at the socket in the
 /// directory that it is told. It has at least these settings, as the log asks of a standby.
@@ -271,23 +315,40 @@ pub(super) async fn follow<'a, T>(
     least: &BTreeMap<&'static str, u64>,
     look: impl FnOnce(PathBuf) -> BoxFuture<'a, T>,
 ) -> Result<T, Error> {
+    follow_with(order, place, watched, least, &|_, _| Ok(()), look).await
+}
+
+/// Runs a standby that replays WAL as it arrives, until `look` returns. It has at least the limits `least`.
+///
+/// # Errors
+/// PostgreSQL cannot continue from this data.
+pub async fn follow_with<'a, T>(
+    order: &Order<'_>,
+    place: &Place,
+    watched: &Watched,
+    least: &BTreeMap<&'static str, u64>,
+    adjust: Adjust<'_>,
+    look: impl FnOnce(PathBuf) -> BoxFuture<'a, T>,
+) -> Result<T, Error> {
     let history = log::ancestry(&place.sites, order.timeline).await?;
     let (wal, bytes) = (order.data.join("pg_wal"), order.segment_bytes);
     order.user.act(|| cut_ancestors(&wal, &history, bytes)).map_err(at(&wal))??;
-    replay(order, place, watched, How::Follows(least), look).await
+    let mut limits = Limits::read(order, true).await?;
+    limits.include(least);
+    replay_once(order, place, watched, How::Follows(adjust), &mut limits, &mut Some(look)).await
 }
 
-/// What the server is to be like.
+/// The kind of server that replays.
 #[derive(Clone, Copy)]
 enum How<'a> {
-    /// It opens at the target.
+    /// It is promoted at the target.
     Opens,
-    /// The same, apart from everything else: see [`recover_and`].
+    /// The same, isolated from the rest of the machine: see [`recover_and`].
     Apart(&'a Path),
-    /// It waits at the target, where it can be asked. It has at least these settings, as the log asks of a standby.
-    Waits(&'a BTreeMap<&'static str, u64>),
-    /// It goes on for ever, as a standby. The same settings.
-    Follows(&'a BTreeMap<&'static str, u64>),
+    /// A hot standby that pauses at the target.
+    Waits,
+    /// A hot standby that keeps replaying.
+    Follows(Adjust<'a>),
 }
 
 /// Replays the log, and has `look` do something with the server before it is shut down: at the socket in the directory that
@@ -303,24 +364,38 @@ pub async fn recover_and<'a, T>(
     apart: Option<&Path>,
     look: impl FnOnce(PathBuf) -> BoxFuture<'a, T>,
 ) -> Result<T, Error> {
-    replay(order, place, watched, apart.map_or(How::Opens, How::Apart), look).await
+    let how = apart.map_or(How::Opens, How::Apart);
+    let (mut limits, mut look) = (Limits::read(order, false).await?, Some(look));
+    loop {
+        let replayed = replay_once(order, place, watched, how, &mut limits, &mut look).await;
+        match &replayed {
+            Err(Error::Recovery { log, .. })
+                if look.is_some() && ran_out(log).is_none() && limits.raise(order, log).await => {}
+            _ => return replayed,
+        }
+    }
 }
 
-async fn replay<'a, T>(
+/// Runs the server once. `look` is taken when the server accepts connections.
+async fn replay_once<'a, T>(
     order: &Order<'_>,
     place: &Place,
     watched: &Watched,
     how: How<'_>,
-    look: impl FnOnce(PathBuf) -> BoxFuture<'a, T>,
+    limits: &mut Limits,
+    look: &mut Option<impl FnOnce(PathBuf) -> BoxFuture<'a, T>>,
 ) -> Result<T, Error> {
     let apart = match how {
         How::Apart(files) => Some(files),
-        How::Opens | How::Waits(_) | How::Follows(_) => None,
+        How::Opens | How::Waits | How::Follows(_) => None,
     };
+    *watched.ran_out.lock().unwrap_or_else(PoisonError::into_inner) = None;
     let spool = spool::of(order.data);
     let follows = matches!(how, How::Follows(_));
     let _held = spool::hold(order.user, &spool).await.map_err(at(&spool))?;
     let left = spool::left_by_server(order.user, order.data).map_err(at(order.data))?;
+    standalone::detach(order.data, order.user, None)?;
+    limits.include_settings(&standalone::settings_of(order.data, order.user)?);
     let (listener, conf) = prepare(order, &spool, follows)?;
     let listener = UnixListener::from_std(listener).map_err(at(&spool))?;
     let (sites, seal) = (place.sites.clone(), place.seal.clone());
@@ -332,13 +407,22 @@ async fn replay<'a, T>(
     let mut server =
         Command::new(&order.binaries.program("postgres"), order.user, RECOVERY).arg("-D");
     server = server.arg(order.data);
-    for (name, value) in settings(order, &program, &spool, conf.as_deref(), how) {
+    let options = settings(order, &program, &spool, conf.as_deref(), how)
+        .into_iter()
+        .chain(limits.parameters());
+    let mut options: Vec<_> = options.map(|(name, value)| (name.to_owned(), value)).collect();
+    if let How::Follows(adjust) = how {
+        adjust(&spool, &mut options).map_err(at(&spool))?;
+    }
+    for (name, value) in options {
         server = server.arg("-c").arg(format!("{name}={value}"));
     }
     if apart.is_some() {
         server = server.apart();
     }
-    let hidden = foreign_tablespaces(order.data, order.others);
+    let others = running().into_iter().chain(order.others.iter().cloned()).collect();
+    let hidden =
+        order.user.act(|| foreign_tablespaces(order.data, others)).map_err(at(order.data))?;
     server = hidden.iter().fold(server, |server, dir| server.without(dir));
     let (over, given_up) = (AtomicBool::new(false), Notify::new());
     let serving = async {
@@ -349,8 +433,9 @@ async fn replay<'a, T>(
     let working = async {
         // A standby waits for ever for log that it needs before it opens: it is watched from its start to its end.
         if !follows {
-            opened(order.data, &left, &over).await?;
+            opened(order, &left, &over).await?;
         }
+        let look = look.take().ok_or("it was started twice")?;
         let ends = async {
             while !over.load(Ordering::Relaxed) {
                 sleep(LOOK).await;
@@ -368,16 +453,21 @@ async fn replay<'a, T>(
             error.to_string()
         })
     };
+    // A hot standby checks its limits itself.
+    let checked = matches!(how, How::Opens | How::Apart(_)).then_some(&*limits);
     // The server ends when nobody waits for it any more.
     let (ended, done) = tokio::select! {
         both = async { tokio::join!(serving, working) } => both,
-        failed = fetch::serve(listener, log, order, watched, follows) => {
+        failed = fetch::serve(listener, log, order, watched, follows, checked) => {
             let why = failed.err().map_or_else(String::new, |error| error.to_string());
             return Err(Error::Recovery { why, log: String::new() });
         }
     };
     let (why, log) = match (done, ended) {
         (Ok(looked), _) => {
+            let mut required = limits.parameters();
+            required.retain(|(name, _)| *name != "max_worker_processes");
+            standalone::finish(order.data, order.user, &required)?;
             beside::remove(order.user, &spool).map_err(at(&spool))?;
             return Ok(looked);
         }
@@ -392,6 +482,12 @@ async fn replay<'a, T>(
                 "the log at the sites has a gap from {gap} on, and the target may lie in it: `--lsn {last}` has all \
                  that is before it"
             ));
+        }
+        if log.contains("could not access file") {
+            told = Some(
+                "a library is missing on this machine: install it, or add --set shared_preload_libraries="
+                    .to_owned(),
+            );
         }
         if !hidden.is_empty() && log.contains("Read-only file system") {
             let dirs: Vec<_> = hidden.iter().map(|dir| dir.display().to_string()).collect();
@@ -414,7 +510,7 @@ fn at(path: &Path) -> impl FnOnce(io::Error) -> Error {
 }
 
 /// Makes the files that the server needs besides its data, with the rights of its user. Returns where it asks for the
-/// log, and its configuration if the data has none.
+/// log, and the main configuration file of a standby that follows.
 fn prepare(
     order: &Order<'_>,
     spool: &Path,
@@ -422,9 +518,6 @@ fn prepare(
 ) -> Result<(std::os::unix::net::UnixListener, Option<PathBuf>), Error> {
     let write = |path: PathBuf, text: &str| fs::write(&path, text).map_err(at(&path));
     let prepared = order.user.act(|| {
-        // PostgreSQL refuses to start with one target while another is named, also where that is empty.
-        unset(&order.data.join(OWN_SETTINGS), "recovery_target")?;
-        unset(&order.data.join("postgresql.auto.conf"), "primary_conninfo")?;
         let (signal, other) = match follows {
             true => ("standby.signal", "recovery.signal"),
             false => ("recovery.signal", "standby.signal"),
@@ -435,11 +528,9 @@ fn prepare(
             _ => write(order.data.join(signal), "")?,
         }
         write(spool.join(RULES), "local all all trust\n")?;
-        // That of the distribution is elsewhere.
         let conf = spool.join("postgresql.conf");
-        let usual = order.data.join("postgresql.conf");
-        let own = follows || !usual.exists();
-        if own {
+        if follows {
+            let usual = order.data.join("postgresql.conf");
             let usual = conf::quote(&usual.to_string_lossy()).unwrap_or_default();
             write(spool.join(SOURCE), "primary_conninfo = ''\n")?;
             write(conf.clone(), &format!("include_if_exists {usual}\ninclude '{SOURCE}'\n"))?;
@@ -447,20 +538,9 @@ fn prepare(
         let socket = spool.join(LOG);
         let listener = std::os::unix::net::UnixListener::bind(&socket).map_err(at(&socket))?;
         listener.set_nonblocking(true).map_err(at(&socket))?;
-        Ok((listener, own.then_some(conf)))
+        Ok((listener, follows.then_some(conf)))
     });
     prepared.map_err(at(spool))?
-}
-
-/// Takes the settings out of a file whose names begin like this. Whoever makes the data a member's writes them anew.
-fn unset(path: &Path, name: &str) -> Result<(), Error> {
-    let text = match fs::read(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        read => read.map_err(at(path))?,
-    };
-    let lines = text.split_inclusive(|byte| *byte == b'\n');
-    let kept = lines.filter(|line| !line.starts_with(name.as_bytes())).collect::<Vec<_>>().concat();
-    if kept == text { Ok(()) } else { fs::write(path, kept).map_err(at(path)) }
 }
 
 /// This program where the user of PostgreSQL can run it: it may lie in the home directory of somebody else, and then a
@@ -491,11 +571,13 @@ async fn runnable(order: &Order<'_>, spool: &Path) -> Result<PathBuf, Error> {
 }
 
 /// Waits until the server has replayed the log. `left` is the lock file of one that was killed before.
-async fn opened(data: &Path, left: &str, over: &AtomicBool) -> Result<(), String> {
+async fn opened(order: &Order<'_>, left: &str, over: &AtomicBool) -> Result<(), String> {
+    let lock_file = order.data.join("postmaster.pid");
     loop {
         // The eighth line is its state (PostgreSQL manual, section 73.1).
-        let said = tokio::fs::read_to_string(data.join("postmaster.pid")).await;
-        let said = said.ok().filter(|said| said != left).unwrap_or_default();
+        let said = files::as_user(order.user, &lock_file, || files::read_if_exists(&lock_file));
+        let said = said.ok().flatten().and_then(|bytes| String::from_utf8(bytes).ok());
+        let said = said.filter(|said| said != left).unwrap_or_default();
         if said.lines().nth(7).is_some_and(|state| state.trim() == "ready") {
             return Ok(());
         }
@@ -507,7 +589,7 @@ async fn opened(data: &Path, left: &str, over: &AtomicBool) -> Result<(), String
 }
 
 /// The server with a socket in this directory, which lets everybody in who may open that.
-pub(super) fn server_at(socket_dir: PathBuf) -> Server {
+pub(crate) fn server_at(socket_dir: PathBuf) -> Server {
     let login = Password::new("none").map(|password| Login::new(SUPERUSER, password));
     let (Some(Ok(login)), Ok(port)) = (login, PORT.parse()) else {
         unreachable!("a word is a password, and the port a number")
@@ -555,7 +637,7 @@ fn settings(
         inclusive: order.inclusive,
         timeline: order.timeline,
         command: format!("{program} {} {socket} %f %p", fetch::TASK),
-        then: if matches!(how, How::Waits(_)) { Then::Pause } else { Then::Promote },
+        then: if matches!(how, How::Waits) { Then::Pause } else { Then::Promote },
     };
     let text = |path: &Path| path.to_string_lossy().into_owned();
     let quiet = [
@@ -582,19 +664,13 @@ fn settings(
         ("max_worker_processes", "0"),
     ];
     let mut all: Vec<_> = quiet.map(|(name, value)| (name, value.to_owned())).into();
-    if let How::Waits(least) | How::Follows(least) = how {
+    if let How::Waits | How::Follows(_) = how {
         all.push(("hot_standby", "on".to_owned()));
-        all.extend(least.iter().map(|(name, value)| (*name, value.to_string())));
     }
     if let How::Apart(_) = how {
         let segments = 4 * order.segment_bytes.div_ceil(1 << 20);
-        let small = [
-            ("shared_buffers", "128MB"),
-            ("huge_pages", "try"),
-            ("fsync", "off"),
-            ("autovacuum", "off"),
-            ("default_transaction_read_only", "off"),
-        ];
+        let small =
+            [("fsync", "off"), ("autovacuum", "off"), ("default_transaction_read_only", "off")];
         all.extend(small.map(|(name, value)| (name, value.to_owned())));
         all.push(("max_wal_size", format!("{}MB", segments.max(1024))));
     }
@@ -612,8 +688,8 @@ fn settings(
     all
 }
 
-/// As one word of a shell.
-fn quote(text: &str) -> String {
+/// Quotes text as one word for a shell.
+pub fn quote(text: &str) -> String {
     format!("'{}'", text.replace('\'', r"'\''"))
 }
 

@@ -13,6 +13,7 @@ use quorate_backup::restore::server_in;
 use tokio::time::{Instant, sleep};
 
 use super::beside;
+use crate::postgres::files;
 use crate::postgres::os_user::OsUser;
 
 const LOCK_FILE: &str = "postmaster.pid";
@@ -63,13 +64,18 @@ fn is_of_another(lock: &str, data: &Path) -> bool {
 pub(super) fn left_by_server(user: &OsUser, data: &Path) -> io::Result<String> {
     let file = data.join(LOCK_FILE);
     let is_unused = server_in(data).is_none();
-    user.act(|| match fs::read_to_string(&file) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
-        Ok(text) if is_unused && !is_of_another(&text, data) => {
+    user.act(|| match read_lock_file(&file) {
+        Ok(Some(text)) if is_unused && !is_of_another(&text, data) => {
             fs::remove_file(&file).map(|()| String::new())
         }
-        read => read,
+        read => read.map(Option::unwrap_or_default),
     })?
+}
+
+/// Does not block on a FIFO that PostgreSQL's user has put in its place.
+fn read_lock_file(file: &Path) -> io::Result<Option<String>> {
+    let content = files::read_if_exists(file).map_err(io::Error::other)?;
+    Ok(content.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
 }
 
 /// Whether a recovery or another PostgreSQL works on this data, or may.
@@ -79,7 +85,7 @@ pub fn is_in_use(data: &Path) -> bool {
         Err(error) if error.kind() == io::ErrorKind::NotFound => file.exists(),
         Err(_) => true,
         Ok(held) => {
-            let lock = fs::read_to_string(file).unwrap_or_default();
+            let lock = read_lock_file(&file).ok().flatten().unwrap_or_default();
             is_of_another(&lock, data)
                 || held.try_lock_shared().is_err()
                 || server_in(data).is_some()

@@ -21,6 +21,7 @@ use crate::postgres::controldata;
 use crate::postgres::files;
 use crate::postgres::history::{self, History};
 use crate::postgres::os_user::{Command, OsUser};
+use crate::postgres::standalone;
 use crate::postgres::wal::Segment;
 
 /// Longest time for a command. The agent ends one that writes nothing long before.
@@ -54,7 +55,7 @@ pub(super) async fn copy(
     let tool = Tool { commands, user, order };
     tokio::select! {
         copied = tool.copy(own) => copied,
-        () = say(order) => Ok(()),
+        () = say(order, user) => Ok(()),
     }
 }
 
@@ -101,6 +102,8 @@ impl Tool<'_> {
             return useless("restore_files_command has left no backup_label that can be read");
         };
         self.act(data, || self.prepare(&wal))?;
+        standalone::prepare_member_copy(data, self.user)
+            .map_err(|error| Error::Machine(error.to_string()))?;
         let binaries = Binaries::find(own.bin_dir.as_deref(), major_of(data), self.user).await;
         let binaries = binaries.map_err(|error| Error::Machine(error.to_string()))?;
         let control = controldata::read(&binaries, self.user, data).await?;
@@ -160,9 +163,13 @@ impl Tool<'_> {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             other => other,
         };
-        for name in ["recovery.signal", "standby.signal"] {
+        for name in ["recovery.signal", "standby.signal", "postmaster.pid"] {
             gone(fs::remove_file(self.order.into.join(name)))?;
         }
+        // A file system snapshot has the source's slots, which would retain WAL here forever.
+        let slots = self.order.into.join("pg_replslot");
+        gone(fs::remove_dir_all(&slots))?;
+        fs::create_dir(&slots)?;
         // Of a link only the link goes: it leads to the log of whoever was backed up.
         gone(fs::remove_dir_all(wal))?;
         if let Some(elsewhere) = &self.order.wal {
@@ -189,12 +196,14 @@ fn begins(label: &str) -> Option<(Lsn, Timeline)> {
 }
 
 /// Says how much is there whenever that changes, until it is dropped.
-async fn say(order: &Order) {
+async fn say(order: &Order, user: &OsUser) {
     let progress = Progress::default();
     loop {
         let dirs: Vec<_> = order.wal.iter().chain([&order.into]).cloned().collect();
-        let bytes = spawn_blocking(move || dirs.iter().map(|dir| written(dir)).sum()).await;
-        let bytes: u64 = bytes.unwrap_or_default();
+        let user = user.clone();
+        let bytes =
+            spawn_blocking(move || user.act(|| dirs.iter().map(|dir| written(dir)).sum())).await;
+        let bytes: u64 = bytes.ok().and_then(Result::ok).unwrap_or_default();
         if progress.done.swap(bytes, Ordering::Relaxed) != bytes {
             progress.total.store(bytes, Ordering::Relaxed);
             say_once(&progress);

@@ -14,7 +14,7 @@ use super::failure::Failure;
 use super::follow::{Wait, finish};
 use super::operate::{refuse_on, report, requested_by};
 use super::output;
-use super::restore::{Chosen, Destination, RestoreArgs, fill, wanted};
+use super::restore::{Chosen, Destination, Finish, RestoreArgs, fill, wanted};
 use crate::clock::{BootClock, Clock as _};
 use crate::config::Member;
 use crate::disk::space;
@@ -27,6 +27,9 @@ use crate::postgres::os_user::OsUser;
 
 /// What is taken to be read and written in a second, for a word of how long it takes.
 const BYTES_PER_SECOND: u64 = 100 << 20;
+
+/// No backup contains them, because PostgreSQL writes no WAL for them.
+const UNLOGGED: &str = "Unlogged tables are emptied";
 
 /// Arguments of `hactl restore --in-place`.
 #[derive(Debug, Args)]
@@ -54,6 +57,8 @@ struct Outlook {
     to_unix_ms: u64,
     /// About how long it takes until the cluster changes over.
     about_ms: u64,
+    /// Always true: see [`UNLOGGED`].
+    empties_unlogged_tables: bool,
     /// What stands against it.
     problems: Vec<v1::Check>,
 }
@@ -63,7 +68,8 @@ pub(super) async fn run(mut context: Context, args: &RestoreArgs) -> Result<(), 
     if !args.dry_run {
         consent.possible()?;
     }
-    let known = args.file.read()?;
+    let known = args.file.read_selected()?;
+    let settings = args.set.settings()?;
     let own = member_of(&known, context.cluster.as_deref(), member.as_deref())?;
     let (cluster, member) = (own.cluster.to_string(), own.name.to_string());
     let request = v1::RestoreRequest {
@@ -95,6 +101,7 @@ pub(super) async fn run(mut context: Context, args: &RestoreArgs) -> Result<(), 
         from_unix_ms: choice.window.times.0.0,
         to_unix_ms: choice.window.times.1.0,
         about_ms: bytes.saturating_mul(1000) / BYTES_PER_SECOND,
+        empties_unlogged_tables: true,
         problems,
     };
     let about = output::age(outlook.about_ms.max(1000));
@@ -102,7 +109,7 @@ pub(super) async fn run(mut context: Context, args: &RestoreArgs) -> Result<(), 
     if args.dry_run {
         let would = format!(
             "{member} would get the data from backup {} within about {about}, and be the next primary. {given_up}. \
-             Everything from {} to {} can be reached",
+             {UNLOGGED}. Everything from {} to {} can be reached",
             outlook.backup,
             output::time(outlook.from_unix_ms),
             output::time(outlook.to_unix_ms),
@@ -110,8 +117,8 @@ pub(super) async fn run(mut context: Context, args: &RestoreArgs) -> Result<(), 
         return report(context.format, &outlook, &would, &outlook.problems);
     }
     let question = format!(
-        "Take cluster {cluster} back in time? {}. The cluster goes on while {member} makes the data ready, for about \
-         {about}. Then {member} is the primary, and the others follow it. The old data is kept aside.",
+        "Take cluster {cluster} back in time? {}. {UNLOGGED}. The cluster goes on while {member} makes the data ready, \
+         for about {about}. Then {member} is the primary, and the others follow it. The old data is kept aside.",
         given_up.replace("is given up", "IS GIVEN UP")
     );
     consent.ask_for_name(&question, &cluster)?;
@@ -125,7 +132,8 @@ pub(super) async fn run(mut context: Context, args: &RestoreArgs) -> Result<(), 
         elsewhere,
         user,
         bin_dir: args.bin_dir.clone().or_else(|| own.bin_dir.clone()),
-        of_member: true,
+        finish: Finish::Member,
+        settings,
     };
     fill(args, &known, &place, &choice, &to, context.format).await?;
     layout.finish_restored(&to.user).map_err(failed)?;
@@ -209,10 +217,10 @@ fn has_room(layout: &Layout, needed: u64) -> Result<(), Failure> {
 fn given_up(target: &Target) -> String {
     match target {
         Target::Time(at) => {
-            let ago = BootClock.wall().0.saturating_sub(at.0);
+            let ago = BootClock.wall().0.saturating_sub(at.millis().0);
             format!(
                 "All that was written since {} is given up ({})",
-                output::time(at.0),
+                output::time(at.millis().0),
                 output::age(ago)
             )
         }

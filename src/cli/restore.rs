@@ -1,15 +1,15 @@
 //! `hactl restore`: a data directory as the cluster was at some moment, on this machine.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use clap::Args;
+use clap::{Args, ValueEnum};
 use quorate_backup::base::{Backups, Progress as Bytes, Summary};
 use quorate_backup::keep::Place;
 use quorate_backup::log::{self, Reach};
-use quorate_backup::restore::{self, Target, Window, find};
+use quorate_backup::restore::{self, Target, WallMicros, Window, find};
 use serde::Serialize;
 
 use super::backup::{File, Known, failed, files, is_of_member, watched};
@@ -17,7 +17,8 @@ use super::failure::Failure;
 use super::in_place::InPlaceArgs;
 use super::output::{self, Format};
 use super::when;
-use crate::backups::recover::{Order, Watched, halt, recover};
+use crate::backups::paused::Paused;
+use crate::backups::recover::{Order, Watched, halt, pause, quote, recover};
 use crate::client::Client;
 use crate::domain::types::{Lsn, Timeline, WallMillis};
 use crate::postgres::binaries::Binaries;
@@ -25,6 +26,7 @@ use crate::postgres::controldata;
 use crate::postgres::history;
 use crate::postgres::os_user::OsUser;
 use crate::postgres::restored::Elsewhere;
+use crate::postgres::standalone::{self, Settings};
 
 /// Longest wait for the control plane, which a restore can do without.
 const ANSWER: Duration = Duration::from_secs(10);
@@ -52,6 +54,11 @@ pub(super) struct RestoreArgs {
     /// Stop just before the target instead of just behind it
     #[arg(long, requires = "aim")]
     pub(super) before: bool,
+    /// What to do at the target. Default: promote
+    #[arg(long, value_name = "ACTION", conflicts_with = "in_place")]
+    target_action: Option<TargetAction>,
+    #[command(flatten)]
+    pub(super) set: SetArgs,
     /// The timeline (epoch) to follow, where it is not the newest
     #[arg(long, value_name = "NUMBER")]
     pub(super) timeline: Option<u32>,
@@ -74,27 +81,50 @@ pub(super) struct RestoreArgs {
     pub(super) file: File,
 }
 
+/// PostgreSQL parameters for a replay.
+#[derive(Debug, Args)]
+pub(super) struct SetArgs {
+    /// Set a PostgreSQL parameter for the WAL replay and the restored server, but not for a cluster. Can be repeated
+    #[arg(long = "set", value_name = "NAME=VALUE")]
+    parameters: Vec<String>,
+}
+
+impl SetArgs {
+    pub(super) fn settings(&self) -> Result<Settings, Failure> {
+        Settings::parse(&self.parameters).map_err(|error| Failure::Usage(error.to_string()))
+    }
+}
+
+/// What happens at the recovery target.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum TargetAction {
+    /// End recovery: the server accepts writes
+    Promote,
+    /// Stay in recovery: the server is read-only, and another restore continues from there
+    Pause,
+}
+
 /// How far; without any of these, to the end of the log.
 #[derive(Debug, Args)]
 #[group(id = "aim", multiple = false)]
 pub(super) struct Aim {
-    /// A moment, such as "2026-12-01 12:00:00+01" or 2026-12-01T11:00:00Z
-    #[arg(long, value_name = "TIME", value_parser = when::moment)]
-    time: Option<u64>,
+    /// A point in time, such as "2026-12-01 12:00:00.123456+01", 2026-12-01T11:00:00Z or -10m
+    #[arg(long, value_name = "TIME", value_parser = when::precise, allow_hyphen_values = true)]
+    time: Option<when::Micros>,
     /// A position in the log, such as 0/3000148
     #[arg(long, value_name = "LSN")]
     lsn: Option<Lsn>,
     /// A restore point that pg_create_restore_point() made
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
-    /// A transaction
+    /// A top-level transaction ID, not that of a subtransaction
     #[arg(long, value_name = "NUMBER")]
     xid: Option<u64>,
 }
 
 impl Aim {
     pub(super) fn target(&self) -> Target {
-        let time = self.time.map(|at| Target::Time(WallMillis(at)));
+        let time = self.time.map(|at| Target::Time(WallMicros(at.0)));
         let name = self.name.clone().map(Target::Name);
         let target = time.or(self.lsn.map(Target::Lsn)).or(name);
         target.or(self.xid.map(Target::Transaction)).unwrap_or(Target::Latest)
@@ -109,6 +139,55 @@ struct Restored {
     into: PathBuf,
     from_unix_ms: u64,
     to_unix_ms: u64,
+    /// Whether the server stays in recovery.
+    in_recovery: bool,
+    /// Absent in a dry run.
+    #[serde(flatten)]
+    commands: Option<Commands>,
+}
+
+/// Shell commands for the restored server.
+#[derive(Debug, Serialize)]
+struct Commands {
+    start_command: String,
+    connect_command: String,
+    stop_command: String,
+}
+
+impl Commands {
+    fn new(to: &Destination, binaries: &Binaries) -> Self {
+        let word = |text: &str| {
+            let is_plain = |c: char| c.is_ascii_alphanumeric() || "/._-".contains(c);
+            if text.chars().all(is_plain) { text.to_owned() } else { quote(text) }
+        };
+        let path = |path: &Path| word(&path.to_string_lossy());
+        let as_user = match to.user.switches() {
+            true => format!("runuser -u {} -- ", word(to.user.name())),
+            false => String::new(),
+        };
+        let [pg_ctl, psql] = ["pg_ctl", "psql"].map(|name| path(&binaries.program(name)));
+        let (data, log) = (path(&to.data), path(&to.data.join("restored.log")));
+        let socket_dir =
+            to.settings.get("unix_socket_directories").and_then(|all| all.split(',').next());
+        let host = socket_dir.map_or_else(|| data.clone(), |dir| path(&to.data.join(dir.trim())));
+        let port = word(to.settings.get("port").unwrap_or(standalone::PORT));
+        Self {
+            start_command: format!("{as_user}{pg_ctl} start -D {data} -l {log}"),
+            connect_command: format!("{psql} -h {host} -p {port} -U {}", standalone::SUPERUSER),
+            stop_command: format!("{as_user}{pg_ctl} stop -D {data}"),
+        }
+    }
+}
+
+/// The state in which a restore leaves the data directory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Finish {
+    /// A standalone primary on a new timeline.
+    Promoted,
+    /// A standalone standby whose WAL ends at the target.
+    Paused,
+    /// The data of a member: its WAL ends at the target, and the cluster promotes it.
+    Member,
 }
 
 /// Where a restore goes, and as what.
@@ -118,8 +197,8 @@ pub(super) struct Destination {
     pub(super) elsewhere: Elsewhere,
     pub(super) user: OsUser,
     pub(super) bin_dir: Option<PathBuf>,
-    /// Whether it becomes the data of a member: then its log ends at the target, and it is promoted by the cluster.
-    pub(super) of_member: bool,
+    pub(super) finish: Finish,
+    pub(super) settings: Settings,
 }
 
 pub(super) async fn run(
@@ -130,7 +209,8 @@ pub(super) async fn run(
     let Some(into) = args.into.clone() else {
         return Err(Failure::Usage("name a directory by --into, or give --in-place".to_owned()));
     };
-    let known = args.file.read()?;
+    let (into, settings) = (std::path::absolute(into)?, args.set.settings()?);
+    let known = args.file.read_selected()?;
     if let Some(member) = is_of_member(&known, &into) {
         return Err(Failure::refused(
             format!("{} is the data directory of member {member}", into.display()),
@@ -141,12 +221,15 @@ pub(super) async fn run(
     let place = known.open(&cluster, &system).await?;
     let choice = Chosen::of(args, &known, (&cluster, &system), &place).await?;
     let window = choice.window.times;
-    let restored = Restored {
+    let in_recovery = args.target_action == Some(TargetAction::Pause);
+    let mut restored = Restored {
         cluster,
         backup: choice.backup.id.clone(),
         into: into.clone(),
         from_unix_ms: window.0.0,
         to_unix_ms: window.1.0,
+        in_recovery,
+        commands: None,
     };
     if args.dry_run {
         return output::value(format, &restored, || {
@@ -166,16 +249,30 @@ pub(super) async fn run(
         elsewhere: Elsewhere::default(),
         user: OsUser::resolve(user.as_deref()).map_err(failed)?,
         bin_dir: args.bin_dir.clone(),
-        of_member: false,
+        finish: if in_recovery { Finish::Paused } else { Finish::Promoted },
+        settings,
     };
-    fill(args, &known, &place, &choice, &to, format).await?;
-    output::value(format, &restored, || {
-        format!(
-            "{} is ready: a server that was shut down in order. Start it to look at the data, or see the manual \
-             (restore.md) for how a cluster is made of it\n",
-            restored.into.display()
-        )
-    })
+    let binaries = fill(args, &known, &place, &choice, &to, format).await?;
+    let commands = Commands::new(&to, &binaries);
+    let (state, next) = match in_recovery {
+        true => (
+            "is paused at the target, and starts read-only",
+            "To continue, stop it and restore again with a later target. To promote it, do so without --target-action.",
+        ),
+        false => (
+            "is ready",
+            "To make a cluster of it, see \"After all nodes are lost\" in the manual (restore.md).",
+        ),
+    };
+    let text = format!(
+        "{} {state}. It does not archive WAL or run subscriptions.\n  Start:    {}\n  Connect:  {}\n  Stop:     {}\n{next}\n",
+        to.data.display(),
+        commands.start_command,
+        commands.connect_command,
+        commands.stop_command,
+    );
+    restored.commands = Some(commands);
+    output::value(format, &restored, || text)
 }
 
 /// Which of the clusters is meant.
@@ -321,6 +418,21 @@ async fn leave_timelines(order: &Order<'_>, place: &Place) -> Result<(), Failure
     history::fill_below(&wal, order.timeline, next, order.user).map(drop).map_err(failed)
 }
 
+/// Whether the destination is a paused restore that can replay on to the target.
+async fn can_continue(
+    args: &RestoreArgs,
+    chosen: &Chosen,
+    to: &Destination,
+    binaries: &Binaries,
+) -> bool {
+    let Some(paused) = Paused::read(&to.data, &to.user) else { return false };
+    let Ok(control) = controldata::read(binaries, &to.user, &to.data).await else { return false };
+    args.backup.is_none()
+        && paused.is_continued_by(&control, chosen.backup.system, &chosen.reach)
+        && paused.precedes(&args.target.target(), !args.before)
+}
+
+/// Restores the files and replays WAL to the target. Returns the programs that did it.
 pub(super) async fn fill(
     args: &RestoreArgs,
     known: &Known,
@@ -328,10 +440,11 @@ pub(super) async fn fill(
     chosen: &Chosen,
     to: &Destination,
     format: Format,
-) -> Result<(), Failure> {
+) -> Result<Binaries, Failure> {
     let (Chosen { backup, reach, .. }, user) = (chosen, &to.user);
     let binaries = Binaries::find(to.bin_dir.as_deref(), Some(backup.version / 10_000), user);
     let binaries = binaries.await.map_err(failed)?;
+    to.settings.check(&binaries, user).await.map_err(|error| Failure::Usage(error.to_string()))?;
     if let Some(damage) = backup.damage() {
         output::note(&damage)?;
     }
@@ -344,12 +457,25 @@ pub(super) async fn fill(
         wal: to.elsewhere.wal.clone(),
         others: members.map(|member| member.data_dir.clone()).collect(),
         owner: Some((user.uid(), user.gid())),
+        user: Some(user.clone()),
         threads: known.backup.threads,
         ..restore::Job::default()
     };
-    let progress = Arc::new(Bytes::default());
-    let restored = restore::restore(&job, &place.sites, &place.seal, &progress);
-    watched(restored, format, || files(&progress)).await.map_err(|error| chosen.failure(&error))?;
+    if can_continue(args, chosen, to, &binaries).await {
+        output::note("continuing the paused restore")?;
+    } else {
+        let progress = Arc::new(Bytes::default());
+        let restored = restore::restore(&job, &place.sites, &place.seal, &progress);
+        watched(restored, format, || files(&progress))
+            .await
+            .map_err(|error| chosen.failure(&error))?;
+    }
+    for file in standalone::detach(&to.data, user, Some(&to.settings)).map_err(failed)? {
+        output::note(&format!(
+            "the configuration includes {}, which is not in the backup: its parameters are not restored",
+            file.display()
+        ))?;
+    }
     let control = controldata::read(&binaries, user, &to.data).await.map_err(failed)?;
     let program = std::env::current_exe()?;
     let order = Order {
@@ -364,26 +490,29 @@ pub(super) async fn fill(
         user,
         program: &program,
     };
-    if !to.of_member {
+    if to.finish != Finish::Member {
         leave_timelines(&order, place).await?;
     }
     let replay = Watched::default();
-    let all = reach.to.0.saturating_sub(backup.start.0).div_ceil(control.segment_bytes);
+    let first = backup.start.min(control.redo).0 / control.segment_bytes;
+    let all = reach.to.0.div_ceil(control.segment_bytes).saturating_sub(first);
     let how_far = || {
-        let files = replay.files.load(Ordering::Relaxed);
-        format!("log: {files} files of {all} at most")
+        // The cluster may archive more meanwhile.
+        let done = replay.files.load(Ordering::Relaxed);
+        format!("WAL: segment {done} of at most {}", all.max(done))
     };
     let replayed = async {
-        match to.of_member {
-            true => halt(&order, place, &replay).await.map(drop),
-            false => recover(&order, place, &replay).await,
+        match to.finish {
+            Finish::Promoted => recover(&order, place, &replay).await,
+            Finish::Paused => pause(&order, place, &replay).await.map(drop),
+            Finish::Member => halt(&order, place, &replay).await.map(drop),
         }
     };
     watched(replayed, format, how_far).await.map_err(failed)?;
-    match replay.is_at_end() {
-        true => {
-            output::note("the sites have no commit after that time: all their log was replayed")
-        }
-        false => Ok(()),
+    if replay.is_at_end() && order.target != Target::Latest {
+        output::note(
+            "the repositories have no commit after that time: all their WAL was replayed",
+        )?;
     }
+    Ok(binaries)
 }

@@ -17,7 +17,7 @@ use super::hba;
 use super::layout::Layout;
 use super::logins;
 use super::os_user::{self, Command, OsUser};
-use super::start;
+use super::{conf, standalone, start, tls};
 use crate::config::{former_reason, owned_reason};
 use crate::domain::libraries;
 use crate::domain::types::{Epoch, Lsn};
@@ -34,6 +34,10 @@ const DEPTH_MAX: usize = 10;
 /// Most files, and most bytes of them, that are read of one configuration.
 const FILES_MAX: usize = 1000;
 const BYTES_MAX: usize = 16 << 20;
+/// `max_replication_slots` of every member, unless the operator asks for more.
+const MANAGED_SLOTS: u64 = 32;
+/// The rules that a member gets when the operator has none.
+const DEFAULT_RULES: [&str; 2] = ["local all all scram-sha-256", "host all all all scram-sha-256"];
 
 /// Why a data directory was not taken over.
 #[derive(Debug, thiserror::Error)]
@@ -192,7 +196,8 @@ pub fn places(pgdata: &Path, machine: &Machine) -> Places {
     let mut all = Settings::default();
     let _ = all.read(&places.main);
     let _ = all.read(&pgdata.join("postgresql.auto.conf"));
-    let all = all.values;
+    // A member overrides the locations in all other files, and keeps its own in the data directory.
+    let all = if all.is_generated { BTreeMap::new() } else { all.values };
     let problems = &mut places.problems;
     for (name, place) in [("hba_file", &mut places.hba), ("ident_file", &mut places.ident)] {
         let Some(path) = all.get(name).filter(|p| !p.is_empty()).map(PathBuf::from) else {
@@ -232,6 +237,13 @@ pub fn read(pgdata: &Path, places: &Places) -> Result<Found, Error> {
         all.read(&auto)?;
     }
     let mut found = Found { problems: places.problems.clone(), ..Found::default() };
+    if all.is_generated {
+        conf::remove_defaults(&mut all.values);
+    }
+    if tls::remove_member_certificate(&mut all.values) {
+        let why = "they name the certificate of one member, and each member gets its own";
+        found.left_out.push(format!("ssl, ssl_cert_file, ssl_key_file: {why}"));
+    }
     for (name, mut value) in all.values {
         if name == "shared_preload_libraries"
             && let Some(others) = without_repmgr(&value)
@@ -254,7 +266,8 @@ pub fn read(pgdata: &Path, places: &Places) -> Result<Found, Error> {
             .problems
             .push(format!("there is no {}: its rules are not known", places.hba.display()));
     }
-    for line in lines(&hba.unwrap_or_default()) {
+    let hba = hba.unwrap_or_default();
+    for line in operator_rules(&hba) {
         let line = line.as_str();
         match crate::config::hba_problem(line) {
             None => found.hba.push(line.to_owned()),
@@ -264,13 +277,25 @@ pub fn read(pgdata: &Path, places: &Places) -> Result<Found, Error> {
     }
     // A server runs without this one.
     let ident = files::read_if_exists(&places.ident)?.unwrap_or_default();
-    for line in lines(&ident) {
+    for line in lines(&ident).into_iter().filter(|line| !line.starts_with(standalone::IDENT_MAP)) {
         match crate::config::ident_problem(&line) {
             None => found.ident.push(line),
             Some((why, _)) => found.left_out.push(format!("a line of pg_ident.conf that {why}")),
         }
     }
     Ok(found)
+}
+
+/// The rules of a `pg_hba.conf`, without that of a restore and without a member's default rules.
+fn operator_rules(content: &[u8]) -> Vec<String> {
+    let mut rules = lines(content);
+    rules.retain(|rule| rule != standalone::HBA_RULE);
+    let is_defaulted = content.starts_with(conf::HEADER.as_bytes())
+        && rules.iter().filter(|rule| !standalone::is_member_rule(rule)).eq(DEFAULT_RULES);
+    if is_defaulted {
+        rules.retain(|rule| !DEFAULT_RULES.contains(&rule.as_str()));
+    }
+    rules
 }
 
 /// Lines that are no comments.
@@ -310,6 +335,10 @@ fn kept(name: &str, value: &str) -> Result<(), String> {
         "log_destination" | "logging_collector" | "log_directory" => {
             Err("logs go where hanode puts them".to_owned())
         }
+        // The data may have that many slots or subscriptions, and would not start with fewer.
+        "max_replication_slots" if value.parse().is_ok_and(|slots: u64| slots > MANAGED_SLOTS) => {
+            Ok(())
+        }
         // The cluster's own answer to the number of members.
         "max_wal_senders" | "max_replication_slots" => Err("it is managed".to_owned()),
         _ => match owned_reason(name).or_else(|| former_reason(name)) {
@@ -324,6 +353,8 @@ fn kept(name: &str, value: &str) -> Result<(), String> {
 pub(super) struct Settings {
     /// Values by name.
     pub values: BTreeMap<String, String>,
+    /// Whether a member's generated file was included. Its values describe that member and are not in `values`.
+    is_generated: bool,
     /// The files that were included, with their contents.
     included: Vec<(PathBuf, Vec<u8>)>,
     /// How many files were read, and how many bytes of them.
@@ -348,15 +379,30 @@ impl Settings {
         if self.read.0 > FILES_MAX || self.read.1 > BYTES_MAX {
             return Err(bad("this is more configuration than can be read"));
         }
-        let text = String::from_utf8(content).map_err(|e| bad(&e.to_string()))?;
         if depth > 0 {
-            self.included.push((path.to_path_buf(), text.clone().into_bytes()));
+            self.included.push((path.to_path_buf(), content.clone()));
         }
+        let is_generated = content.starts_with(conf::HEADER.as_bytes())
+            && [conf::OWN_SETTINGS, conf::FLOOR_FILE].iter().any(|own| path.ends_with(own));
+        self.is_generated |= is_generated;
         let dir = path.parent().unwrap_or(Path::new("/"));
-        for (i, line) in text.lines().enumerate() {
+        for (i, line) in content.split(|byte| *byte == b'\n').enumerate() {
             let bad = |why| bad(&format!("line {}: {why}", i + 1));
+            // A comment may be in any encoding.
+            let line = &String::from_utf8_lossy(line);
             let Some((name, value)) = setting(line).map_err(bad)? else { continue };
+            if value.contains(char::REPLACEMENT_CHARACTER) {
+                return Err(bad("has a value that is not UTF-8"));
+            }
             match name.as_str() {
+                // Only the generated file has the operator's value of these two.
+                "wal_level" | "max_replication_slots" if is_generated => {
+                    let is_raised = value == "logical"
+                        || value.parse().is_ok_and(|slots: u64| slots > MANAGED_SLOTS);
+                    self.values.remove(&name);
+                    self.values.extend(is_raised.then_some((name, value)));
+                }
+                _ if is_generated => {}
                 "include" => self.read_nested(&dir.join(&value), depth + 1)?,
                 "include_if_exists" => {
                     let path = dir.join(&value);
@@ -377,7 +423,7 @@ impl Settings {
 }
 
 /// Files of an `include_dir` in the order of PostgreSQL.
-fn conf_files(dir: &Path) -> Result<Vec<PathBuf>, Error> {
+pub(super) fn conf_files(dir: &Path) -> Result<Vec<PathBuf>, Error> {
     let entries = std::fs::read_dir(dir).map_err(|e| files::Error::new("list", dir, e))?;
     let mut found: Vec<PathBuf> = entries
         .filter_map(|e| Some(e.ok()?.path()))
@@ -391,7 +437,7 @@ fn conf_files(dir: &Path) -> Result<Vec<PathBuf>, Error> {
 }
 
 /// Name and value of a line; `None` where it has none.
-fn setting(line: &str) -> Result<Option<(String, String)>, &'static str> {
+pub(super) fn setting(line: &str) -> Result<Option<(String, String)>, &'static str> {
     let line = line.trim();
     if line.is_empty() || line.starts_with('#') {
         return Ok(None);
@@ -444,7 +490,7 @@ pub async fn make_users(
     layout: &Layout,
     credentials: &Credentials,
     control: &ControlData,
-    wal_level: Option<&str>,
+    parameters: &BTreeMap<String, String>,
 ) -> Result<(), Error> {
     start::set_signal(layout, user, start::Signal::None).map_err(Box::new)?;
     let conf = layout.pgdata.join("quorate.adopt.conf");
@@ -459,12 +505,10 @@ pub async fn make_users(
         .arg(config)
         .args(["-c", "exit_on_error=on", "-c", "log_statement=none"])
         .args(["-c", "log_min_error_statement=panic"]);
-    // What a standby must not have lower stays as it was.
-    for (name, value) in &control.floor {
+    let slots =
+        files::as_user(user, &layout.pgdata, || Ok::<_, Error>(slots_in_use(&layout.pgdata)))?;
+    for (name, value) in single_user_settings(control, parameters, slots, binaries.major()) {
         command = command.arg("-c").arg(format!("{name}={value}"));
-    }
-    if let Some(level) = wal_level {
-        command = command.arg("-c").arg(format!("wal_level={level}"));
     }
     let output =
         command.arg("postgres").stdin(statements(credentials).join("\n") + "\n").run().await;
@@ -476,6 +520,42 @@ pub async fn make_users(
     }
     os_user::check("postgres --single", output)?;
     Ok(())
+}
+
+/// Number of replication slots or of replication origins in a data directory, whichever is higher.
+fn slots_in_use(pgdata: &Path) -> u64 {
+    /// Size of `ReplicationStateOnDisk`.
+    const ORIGIN_BYTES: u64 = 16;
+    let slots = std::fs::read_dir(pgdata.join("pg_replslot")).map_or(0, |dir| dir.count() as u64);
+    let origins = std::fs::metadata(pgdata.join("pg_logical/replorigin_checkpoint"));
+    slots.max(origins.map_or(0, |file| file.len() / ORIGIN_BYTES))
+}
+
+/// Parameters for single-user mode whose defaults the data forbids, or with which PostgreSQL would discard something.
+fn single_user_settings(
+    control: &ControlData,
+    parameters: &BTreeMap<String, String>,
+    slots: u64,
+    major: u32,
+) -> BTreeMap<&'static str, String> {
+    // What a standby must not have lower stays as it was.
+    let mut all: BTreeMap<_, _> =
+        control.floor.iter().map(|(name, n)| (*name, n.to_string())).collect();
+    let two_segments_mb = 2 * control.segment_bytes.div_ceil(1 << 20);
+    all.insert("min_wal_size", format!("{}MB", two_segments_mb.max(80)));
+    all.insert("max_wal_size", format!("{}MB", two_segments_mb.max(1024)));
+    // Crash recovery may add origins to those on disk.
+    let slots = (slots + MANAGED_SLOTS).to_string();
+    if major >= 18 {
+        all.insert("max_active_replication_origins", slots.clone());
+    }
+    all.insert("max_replication_slots", slots);
+    all.insert("wal_log_hints", if control.wal_log_hints { "on" } else { "off" }.to_owned());
+    // With the defaults it would refuse logical slots, delete the commit timestamps, and recycle WAL that is not archived.
+    for name in ["wal_level", "track_commit_timestamp", "archive_mode", "wal_keep_size"] {
+        all.extend(parameters.get(name).map(|value| (name, value.clone())));
+    }
+    all
 }
 
 /// Statements that can be run again, one a line.

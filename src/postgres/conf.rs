@@ -369,15 +369,23 @@ const LOG_ROTATION: [(&str, &str); 4] = [
     ("log_truncate_on_rotation", "on"),
 ];
 
+/// A rewind needs WAL back to the last checkpoint before the divergence.
+const WAL_KEEP_SIZE: (&str, &str) = ("wal_keep_size", "256MB");
+
+/// Removes the defaults that [`render_operator`] adds from values that were read back.
+pub(super) fn remove_defaults(values: &mut BTreeMap<String, String>) {
+    for group in [&LOG_ROTATION[..], &[WAL_KEEP_SIZE], &[("synchronous_commit", "on")]] {
+        if group.iter().all(|(name, value)| values.get(*name).is_some_and(|found| found == value)) {
+            values.retain(|name, _| group.iter().all(|(default, _)| default != name));
+        }
+    }
+}
+
 /// The content of `quorate.spec.conf`: the operator's settings, checked.
 pub fn render_operator(operator: &BTreeMap<String, String>) -> Result<String, Error> {
     check_operator(operator)?;
     // The operator's word has precedence over the default that we give.
-    let mut all = BTreeMap::from([
-        ("synchronous_commit", "on"),
-        // A rewind needs WAL back to the last checkpoint before the divergence.
-        ("wal_keep_size", "256MB"),
-    ]);
+    let mut all = BTreeMap::from([("synchronous_commit", "on"), WAL_KEEP_SIZE]);
     let rotates = |name: &String| {
         let name = name.to_ascii_lowercase();
         name == "log_filename" || name.starts_with("log_rotation") || name.starts_with("log_trunc")

@@ -12,6 +12,7 @@
 //!   volume  outlying  made  aside       links, mount points, other disks, what was replaced
 //!   mark                                what is half-done, also on another machine
 //!   restored  cut                       restored data that takes the place of a member's
+//!   standalone                          the configuration of restored data, without its old member
 //!   own_files  shared_memory            what a copy leaves a machine, what a dead server has left
 //!   conf  hba  credentials              what we write into a data directory
 //!   controldata  history  wal           what we read out of one
@@ -73,6 +74,7 @@ pub mod settings_view;
 pub mod shared_memory;
 pub mod shown;
 pub mod sql;
+pub mod standalone;
 pub mod start;
 pub mod status;
 pub mod tls;

@@ -5,6 +5,7 @@
 //! proof holds for this one connection (SCRAM with channel binding; PostgreSQL manual, section 55.3.1).
 //! So a certificate of the operator's is as good as ours, and no date can keep a member out.
 
+use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
@@ -87,6 +88,22 @@ impl Files {
 /// Whether the name of a setting is one by which the operator says himself how a server encrypts.
 pub fn is_operators(name: &str) -> bool {
     OPERATORS.iter().any(|known| name.eq_ignore_ascii_case(known))
+}
+
+/// Removes the TLS parameters if they name the certificate that Quorate issued to one member. Earlier versions adopted
+/// these from backups, so a cluster configuration can contain them. Returns whether they did.
+pub(super) fn remove_member_certificate(values: &mut BTreeMap<String, String>) -> bool {
+    let is_members = |name: &str, file: &str| {
+        let path = values.get(name).map(Path::new).filter(|path| path.ends_with(file));
+        let dir = path.and_then(Path::parent).filter(|dir| dir.extension().is_some());
+        dir.and_then(Path::parent).is_some_and(|above| above.ends_with("member"))
+    };
+    let found =
+        is_members("ssl_cert_file", "server.crt") && is_members("ssl_key_file", "server.key");
+    if found {
+        values.retain(|name, _| !is_operators(name));
+    }
+    found
 }
 
 /// Whether the text of a file of settings has such a setting.

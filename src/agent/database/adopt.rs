@@ -124,14 +124,14 @@ impl PgDatabase {
             .await
             .map_err(error::control)?;
         self.keep_files().await?;
-        let level = found.parameters.get("wal_level").map(String::as_str);
+
         adopt::make_users(
             &self.binaries,
             &self.user,
             layout,
             &self.settings.keyring.logins.now(),
             &control,
-            level,
+            &found.parameters,
         )
         .await
         .map_err(failed)?;

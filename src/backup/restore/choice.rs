@@ -206,7 +206,7 @@ mod tests {
             let (choice, reach) = find(backups, &log, &target, &doubted)?;
             Ok::<_, Refusal>((choice.backup.id.as_str(), reach.cut()))
         };
-        let (time, gap) = (|at| Target::Time(WallMillis(at)), Some(Lsn(250)));
+        let (time, gap) = (|at| Target::time(WallMillis(at)), Some(Lsn(250)));
         assert_eq!(found(&backups, Target::Latest, &[]), Ok(("c", None)));
         assert_eq!(found(&backups, time(150), &[]), Ok(("a", gap)));
         assert_eq!(found(&backups, Target::Lsn(Lsn(240)), &[]), Ok(("b", gap)));
@@ -256,7 +256,7 @@ mod tests {
             backup("e", 2, 400),
             spoiled,
         ];
-        let (time, lsn) = (|at| Target::Time(WallMillis(at)), |at| Target::Lsn(Lsn(at)));
+        let (time, lsn) = (|at| Target::time(WallMillis(at)), |at| Target::Lsn(Lsn(at)));
         let name = Target::Name("x".to_owned());
         let cases = [
             (Target::Latest, Some("e")),

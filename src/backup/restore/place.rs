@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Write as _};
+use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -84,7 +85,8 @@ fn judge(job: &Job, manifest: &Manifest) -> Result<(), Error> {
     if !has(MARK) && !names.is_empty() {
         let control = data.join(CONTROL);
         let mut system = [0; 8];
-        let read = File::open(&control).and_then(|file| file.read_exact_at(&mut system, 0));
+        let opened = File::options().read(true).custom_flags(libc::O_NONBLOCK).open(&control);
+        let read = opened.and_then(|file| file.read_exact_at(&mut system, 0));
         if !has("PG_VERSION") || read.is_err() {
             return refused(data, "it is neither empty nor a data directory of PostgreSQL");
         }
@@ -163,16 +165,19 @@ fn has_room(
     links: &BTreeMap<PathBuf, PathBuf>,
 ) -> Result<(), Error> {
     // Files of one disk count together, whichever directory they are in.
-    let mut disks: BTreeMap<u64, (&Path, u64)> = BTreeMap::new();
+    let mut tops: BTreeMap<&Path, u64> = BTreeMap::new();
     for entry in &manifest.list.entries {
         let link = links.iter().find(|(link, _)| entry.path.path().starts_with(link));
-        let top = link.map_or(data, |(_, to)| to);
+        *tops.entry(link.map_or(data, |(_, to)| to)).or_default() += entry.bytes();
+    }
+    let mut disks: BTreeMap<u64, (&Path, u64)> = BTreeMap::new();
+    for (top, bytes) in tops {
         let Some((there, about)) =
             top.ancestors().find_map(|dir| Some((dir, fs::metadata(dir).ok()?)))
         else {
             continue;
         };
-        disks.entry(about.dev()).or_insert((there, 0)).1 += entry.bytes();
+        disks.entry(about.dev()).or_insert((there, 0)).1 += bytes;
     }
     for (path, needed) in disks.into_values() {
         let free = space(path).map_err(Error::at(path))?.free_bytes;
@@ -245,6 +250,50 @@ fn mark(job: &Job) -> Result<File, Error> {
 /// Whether a restore into this directory was begun, and has not ended.
 pub fn is_unfinished(data: &Path) -> bool {
     data.join(MARK).exists() && !data.join(CONTROL).exists()
+}
+
+/// Creates the top directories for the job's owner, who may lack the right to. Everything else is done as that user.
+pub fn provide(job: &Job, manifest: &Manifest) -> Result<(), Error> {
+    judge(job, manifest)?;
+    let Some(owner) = job.owner else { return Ok(()) };
+    let links = elsewhere(job, manifest);
+    links
+        .values()
+        .chain([&job.data])
+        .try_for_each(|dir| hand_over(dir, owner).map_err(Error::at(dir)))
+}
+
+/// Gives a missing or empty directory to `owner`. It follows only symbolic links that belong to this process's user, and
+/// holds each directory open, so that `owner` cannot redirect it. Behind any other link it does nothing.
+fn hand_over(dir: &Path, (user, group): (u32, u32)) -> io::Result<()> {
+    // SAFETY: a system call without arguments.
+    let us = unsafe { libc::geteuid() };
+    let inside = |dir: &File| PathBuf::from(format!("/proc/self/fd/{}", dir.as_raw_fd()));
+    let open = |path: &Path, flags| {
+        File::options().read(true).custom_flags(libc::O_DIRECTORY | flags).open(path)
+    };
+    let mut current = open(Path::new("/"), 0)?;
+    for name in dir.iter().skip(1) {
+        let path = inside(&current).join(name);
+        let flags = match fs::symlink_metadata(&path) {
+            Ok(link) if link.is_symlink() && link.uid() == us => 0,
+            Ok(link) if link.is_symlink() => return Ok(()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                fs::create_dir(&path)?;
+                // Whatever the umask is, `owner` has to get through.
+                open(&path, libc::O_NOFOLLOW)?
+                    .set_permissions(fs::Permissions::from_mode(0o755))?;
+                libc::O_NOFOLLOW
+            }
+            _ => libc::O_NOFOLLOW,
+        };
+        current = open(&path, flags)?;
+    }
+    let mut entries = fs::read_dir(inside(&current))?;
+    if entries.all(|entry| entry.is_ok_and(|entry| entry.file_name() == "lost+found")) {
+        std::os::unix::fs::fchown(&current, Some(user), Some(group))?;
+    }
+    Ok(())
 }
 
 /// Judges the place and prepares it: everything has its name and length, and no server starts there.
@@ -401,4 +450,32 @@ fn write(job: &Job, path: &Path, content: &[u8], mode: u32) -> Result<(), Error>
     let mut file = open(job, path, mode)?;
     let written = file.set_len(0).and_then(|()| file.write_all(content));
     written.and_then(|()| file.sync_all()).map_err(Error::at(path))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_link_of_the_owner_gets_it_no_directory() {
+        const NOBODY: (u32, u32) = (65_534, 65_534);
+        let root = tempfile::tempdir().unwrap();
+        let path = |name: &str| root.path().join(name);
+        let owner = |name: &str| fs::metadata(path(name)).unwrap().uid();
+        if owner("") != 0 {
+            return;
+        }
+        for name in ["empty", "full/file", "disk"] {
+            fs::create_dir_all(path(name)).unwrap();
+        }
+        std::os::unix::fs::symlink(path("disk"), path("ours")).unwrap();
+        std::os::unix::fs::symlink(path("empty"), path("planted")).unwrap();
+        std::os::unix::fs::lchown(path("planted"), Some(NOBODY.0), None).unwrap();
+        for name in ["planted", "planted/below", "full", "new/data", "ours/data"] {
+            hand_over(&path(name), NOBODY).unwrap();
+        }
+        assert_eq!(["empty", "full", "new"].map(owner), [0; 3]);
+        assert!(!path("empty/below").exists());
+        assert_eq!(["new/data", "disk/data"].map(owner), [NOBODY.0; 2]);
+    }
 }

@@ -1,7 +1,50 @@
 //! How far PostgreSQL is to replay the log after a restore.
 
+use std::cmp::Ordering;
+
 use quorate_domain::calendar;
 use quorate_domain::types::{Lsn, Timeline, WallMillis};
+
+/// Microseconds since 1970: the precision of PostgreSQL's commit timestamps.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct WallMicros(pub u64);
+
+impl WallMicros {
+    /// Rounds down to milliseconds.
+    pub fn millis(self) -> WallMillis {
+        WallMillis(self.0 / 1000)
+    }
+}
+
+impl From<WallMillis> for WallMicros {
+    fn from(at: WallMillis) -> Self {
+        Self(at.0.saturating_mul(1000))
+    }
+}
+
+impl PartialEq<WallMillis> for WallMicros {
+    fn eq(&self, other: &WallMillis) -> bool {
+        *self == Self::from(*other)
+    }
+}
+
+impl PartialOrd<WallMillis> for WallMicros {
+    fn partial_cmp(&self, other: &WallMillis) -> Option<Ordering> {
+        Some(self.cmp(&Self::from(*other)))
+    }
+}
+
+impl PartialEq<WallMicros> for WallMillis {
+    fn eq(&self, other: &WallMicros) -> bool {
+        other == self
+    }
+}
+
+impl PartialOrd<WallMicros> for WallMillis {
+    fn partial_cmp(&self, other: &WallMicros) -> Option<Ordering> {
+        other.partial_cmp(self).map(Ordering::reverse)
+    }
+}
 
 /// Where a recovery is to end.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -9,13 +52,28 @@ pub enum Target {
     /// Where the log ends.
     Latest,
     /// What was committed until then.
-    Time(WallMillis),
+    Time(WallMicros),
     /// A position in the log.
     Lsn(Lsn),
     /// A restore point, made by `pg_create_restore_point`.
     Name(String),
     /// A transaction.
     Transaction(u64),
+}
+
+impl Target {
+    /// The target for a point in time.
+    pub fn time(at: impl Into<WallMicros>) -> Self {
+        Self::Time(at.into())
+    }
+
+    /// The time of a time target, rounded down to milliseconds.
+    pub fn millis(&self) -> Option<WallMillis> {
+        match self {
+            Self::Time(at) => Some(at.millis()),
+            _ => None,
+        }
+    }
 }
 
 /// What PostgreSQL does at the target.
@@ -98,11 +156,17 @@ impl Recovery {
 }
 
 /// A time as PostgreSQL and people read it.
-pub(super) fn time(at: WallMillis) -> String {
-    let (seconds, rest) = (at.0 / 1000, at.0 % 1000);
+pub(super) fn time(at: impl Into<WallMicros>) -> String {
+    let micros = at.into().0;
+    let (seconds, rest) = (micros / 1_000_000, micros % 1_000_000);
+    let fraction = if rest.is_multiple_of(1000) {
+        format!("{:03}", rest / 1000)
+    } else {
+        format!("{rest:06}")
+    };
     let (year, month, day) = calendar::date(seconds / 86_400);
     let (hour, minute, second) = (seconds / 3600 % 24, seconds / 60 % 60, seconds % 60);
-    format!("{year:04}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02}.{rest:03}+00")
+    format!("{year:04}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02}.{fraction}+00")
 }
 
 #[cfg(test)]
@@ -120,12 +184,12 @@ mod tests {
         };
         let old =
             b"work_mem = '4MB'\n recovery_target_lsn = '0/1'\nrestore_command = 'x'\nport = 1";
-        let new = recovery(Target::Time(WallMillis(1_798_086_245_678))).added_to(old);
+        let new = recovery(Target::Time(WallMicros(1_798_086_245_678_009))).added_to(old);
         let expected = r"work_mem = '4MB'
 port = 1
 restore_command = 'fetch ''a\\b'' %f %p'
 recovery_target_timeline = '3'
-recovery_target_time = '2026-12-24 04:24:05.678+00'
+recovery_target_time = '2026-12-24 04:24:05.678009+00'
 recovery_target_inclusive = 'off'
 recovery_target_action = 'pause'
 ";

@@ -98,8 +98,12 @@ impl Cluster {
         let hosts: Vec<String> = places.iter().map(|p| p.0.clone()).collect();
         config::write(&dir, &hosts, options);
         let nodes = places.into_iter().enumerate();
-        let nodes =
-            nodes.map(|(i, (host, ns))| Node::new(i, &dir, host, ns, options.data_dir)).collect();
+        let nodes = nodes.map(|(i, (host, ns))| {
+            let mut node = Node::new(i, &dir, host, ns, options.data_dir);
+            (node.member, node.isolated) = (options.member_name(i), options.isolated);
+            node
+        });
+        let nodes = nodes.collect();
         let (name, journal) = (name.to_owned(), Arc::new(Journal::default()));
         let members = options.nodes - options.witnesses;
         let apart = options.apart;
@@ -151,6 +155,9 @@ impl Cluster {
         command.args(["-c", CLUSTER]).args(arguments);
         command.env("HACTL_ENDPOINTS", endpoints.join(",")).env("XDG_CONFIG_HOME", "/nonexistent");
         command.stdin(Stdio::null());
+        if self.nodes.iter().any(|node| node.isolated) {
+            super::isolation::isolate(&mut command, Some(&self.dir));
+        }
         command
     }
 

@@ -46,6 +46,10 @@ pub struct Options {
     pub proxies: bool,
     /// Whether the ways into PostgreSQL that only tests need are made: an ordinary user and a table.
     pub prepared: bool,
+    /// Names of the members, one letter each.
+    pub member_names: &'static str,
+    /// Whether the daemons and `hactl` run where the directories of other clusters are empty.
+    pub isolated: bool,
 }
 
 impl Default for Options {
@@ -64,13 +68,22 @@ impl Default for Options {
             data_dir,
             proxies: false,
             prepared: true,
+            member_names: "abcdefghijklmnopqrstuvwxyz",
+            isolated: false,
         }
     }
 }
 
-/// Name of the member of node `i`, from 0: `a`, `b`, ...
+impl Options {
+    /// Name of the member of node `i`, from 0.
+    pub fn member_name(&self, i: usize) -> String {
+        self.member_names.chars().nth(i).expect("a letter for each member").to_string()
+    }
+}
+
+/// Default name of the member of node `i`, from 0: `a`, `b`, ...
 pub fn member_name(i: usize) -> String {
-    char::from(b'a' + i as u8).to_string()
+    Options::default().member_name(i)
 }
 
 /// Name of node `i`, from 0: `n1`, `n2`, ...
@@ -120,7 +133,7 @@ fn timing(options: &Options) -> String {
 
 /// The configuration of node `i`.
 pub fn text(i: usize, hosts: &[String], options: &Options) -> String {
-    let (node, member, host) = (node_name(i), member_name(i), &hosts[i]);
+    let (node, member, host) = (node_name(i), options.member_name(i), &hosts[i]);
     let count = hosts.len() - options.witnesses;
     let votes = |j: usize| !options.apart || j >= count;
     let roles = match (votes(i), i < count) {
@@ -156,7 +169,8 @@ data_dir = "{node}"
             node_name(j)
         );
     }
-    let members: Vec<String> = (0..count).map(|j| format!("\"{}\"", member_name(j))).collect();
+    let members: Vec<String> =
+        (0..count).map(|j| format!("\"{}\"", options.member_name(j))).collect();
     let _ = write!(
         out,
         r#"

@@ -34,6 +34,8 @@ pub struct Node {
     pub member: String,
     /// Its address.
     pub host: String,
+    /// See [`config::Options::isolated`].
+    pub isolated: bool,
     root: PathBuf,
     data_dir: &'static str,
     namespace: Option<RawFd>,
@@ -57,6 +59,7 @@ impl Node {
             name: config::node_name(index),
             member: config::member_name(index),
             host,
+            isolated: false,
             root: root.to_path_buf(),
             data_dir,
             namespace,
@@ -182,6 +185,9 @@ impl Node {
             command.env("LD_PRELOAD", CLOCK).env("FAKETIME_TIMESTAMP_FILE", self.clock());
             // Leases count the time since the machine was started, which nobody sets.
             command.env("FAKETIME_DONT_FAKE_MONOTONIC", "1").env("FAKETIME_CACHE_DURATION", "1");
+        }
+        if self.isolated {
+            super::isolation::isolate(&mut command, Some(&self.root));
         }
         let namespace = self.namespace;
         // SAFETY: setsid and setns are async-signal-safe, and the descriptor is open in the child.

@@ -1,12 +1,21 @@
-//! What comes back from the backups of a cluster, as PostgreSQL alone shows it.
+//! Restores a cluster's backups where the files of its nodes do not exist, and reads the result with PostgreSQL alone.
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Stdio};
 
-use super::cluster::Cluster;
+use super::client::Conn;
+use super::cluster::{Cluster, Hactl};
+use super::isolation::isolate;
 use super::journal::Outcome;
-use super::{HEAL, config, postgres_program, until};
+use super::{HEAL, config, hactl_bin, postgres_program, until};
+
+/// Row count and content hash of every user table, on one line. The agent's own table changes at any time.
+const CHECKSUMS: &str = "SELECT string_agg(name || '=' || (xpath('//sum/text()', query_to_xml(format(\
+    'SELECT count(*) || %L || coalesce(sum(hashtextextended(t::text, 0)), 0) AS sum FROM %s t', ':', name), \
+    false, true, '')))[1], ' ' ORDER BY name) \
+    FROM (SELECT format('%I.%I', schemaname, tablename) AS name FROM pg_tables \
+    WHERE schemaname = 'public' AND tablename NOT LIKE 'quorate%') tables";
 
 /// A directory with an empty `site` in it, which PostgreSQL can reach as well.
 pub fn place() -> tempfile::TempDir {
@@ -29,7 +38,7 @@ pub fn section(place: &Path, every_hours: u32) -> String {
 pub async fn is_sent(cluster: &Cluster) {
     let primary = cluster.primary().await;
     let conn = cluster.superuser(primary.index).await;
-    let end = conn.must("SELECT pg_current_wal_flush_lsn()").await;
+    let end = conn.must("SELECT pg_logical_emit_message(false, 'test', 'archive this')").await;
     let timeline = "SELECT ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::int";
     let timeline = conn.must(timeline).await.parse().expect("a number");
     let note = primary.member_dir().join("backup.json");
@@ -56,15 +65,50 @@ pub async fn has_all_rows(cluster: &Cluster, dir: &Path, backup: &str) {
 
 /// The rows that come back by such a restore.
 pub async fn restore(cluster: &Cluster, dir: &Path, backup: &str) -> BTreeSet<i64> {
-    let secret = dir.join("secret");
-    std::fs::copy(cluster.dir().join("secret"), &secret).expect("the secret");
-    let file = dir.join("restore.toml");
-    config::put(&file, &format!("secret_file = \"secret\"\n{backup}\n"), 0o600);
-    let (file, into) = (file.to_str().expect("UTF-8"), dir.join("restored"));
+    let (file, into) = (restore_config(cluster, dir, backup), dir.join("restored"));
     let data = into.to_str().expect("UTF-8");
-    let restored = cluster.hactl(&["restore", "--into", data, "--config", file]).await;
+    let restored = hactl_elsewhere(&["restore", "--into", data, "--config", &file]).await;
     assert_eq!(restored.code, 0, "{restored:?}");
     rows(dir, data)
+}
+
+/// Writes the configuration for a machine without a node into `dir`, and returns its path.
+pub fn restore_config(cluster: &Cluster, dir: &Path, backup: &str) -> String {
+    std::fs::copy(cluster.dir().join("secret"), dir.join("secret")).expect("the secret");
+    let file = dir.join("restore.toml");
+    config::put(&file, &format!("secret_file = \"secret\"\n{backup}\n"), 0o600);
+    file.to_str().expect("UTF-8").to_owned()
+}
+
+/// A command that runs where no node's files exist.
+pub fn command_elsewhere(program: &str) -> Command {
+    let mut command = Command::new(program);
+    command.current_dir("/").stdin(Stdio::null()).env("XDG_CONFIG_HOME", "/nonexistent");
+    isolate(&mut command, None);
+    command
+}
+
+/// Runs `hactl` where no node's files exist.
+pub async fn hactl_elsewhere(arguments: &[&str]) -> Hactl {
+    let mut command = command_elsewhere(hactl_bin());
+    command.args(arguments);
+    let output = tokio::task::spawn_blocking(move || command.output().expect("hactl"));
+    let output = output.await.expect("no panic");
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    let code = output.status.code().unwrap_or(-1);
+    Hactl { code, stdout: text(&output.stdout), stderr: text(&output.stderr) }
+}
+
+/// Checksums of the user tables of a running server.
+pub async fn checksums(conn: &Conn) -> String {
+    let sums = conn.must(CHECKSUMS).await;
+    assert!(sums.contains('='), "there is no table to compare");
+    sums
+}
+
+/// Checksums of the user tables in a restored data directory.
+pub fn checksums_in(data: &str) -> String {
+    query(data, CHECKSUMS)
 }
 
 /// Checks that every row is among these that the clients of a cluster were told of.
@@ -76,36 +120,26 @@ pub fn has_all(cluster: &Cluster, rows: &BTreeSet<i64>) {
     assert!(missing.is_empty() && told.len() > 20, "{missing:?} of {} rows", told.len());
 }
 
-/// Starts a server on `data`, and asks it for all rows.
-pub fn rows(dir: &Path, data: &str) -> BTreeSet<i64> {
-    let (run, rules) = (dir.join("run"), dir.join("hba"));
-    std::fs::create_dir_all(&run).expect("mkdir");
-    config::put(&rules, "local all all trust\n", 0o644);
-    let chown = Command::new("chown").arg("postgres").arg(&run).status();
-    assert!(chown.expect("chown").success());
-    let run = run.to_str().expect("UTF-8");
-    let settings = format!(
-        "-c port=5432 -c listen_addresses= -c unix_socket_directories={run} -c hba_file={} -c ssl=off \
-         -c synchronous_standby_names= -c logging_collector=off",
-        rules.display()
-    );
-    let log = format!("{run}/log");
-    as_postgres("pg_ctl", &["start", "-w", "-s", "-D", data, "-l", &log, "-o", &settings]);
-    let rows = as_postgres(
-        "psql",
-        &["-h", run, "-U", "postgres", "-d", "postgres", "-qAtc", "SELECT id FROM q_rows"],
-    );
-    as_postgres("pg_ctl", &["stop", "-w", "-s", "-m", "fast", "-D", data]);
-    rows.lines().filter_map(|line| line.parse().ok()).collect()
+/// The rows of the writers in a restored data directory.
+pub fn rows(_dir: &Path, data: &str) -> BTreeSet<i64> {
+    query(data, "SELECT id FROM q_rows").lines().filter_map(|line| line.parse().ok()).collect()
 }
 
-fn as_postgres(program: &str, arguments: &[&str]) -> String {
-    let mut command = Command::new("runuser");
-    command.args(["-u", "postgres", "--"]).arg(postgres_program(program)).args(arguments);
-    let output = command.current_dir("/").output().expect(program);
-    let log = arguments.iter().position(|word| *word == "-l").and_then(|at| arguments.get(at + 1));
-    let log = log.and_then(|log| std::fs::read_to_string(log).ok()).unwrap_or_default();
-    let said = String::from_utf8_lossy(&output.stderr).into_owned() + &log;
-    assert!(output.status.success(), "{program} {arguments:?}: {said}");
-    String::from_utf8(output.stdout).expect("UTF-8")
+/// Starts a restored data directory with plain `pg_ctl`, runs `sql`, and stops it.
+pub fn query(data: &str, sql: &str) -> String {
+    let log = format!("{data}/test.log");
+    let run = |program: &str, arguments: &[&str]| {
+        let mut command = Command::new("runuser");
+        command.args(["-u", "postgres", "--"]).arg(postgres_program(program)).args(arguments);
+        isolate(&mut command, Some(Path::new(data)));
+        command.current_dir("/").output().expect(program)
+    };
+    let started = run("pg_ctl", &["start", "-w", "-s", "-D", data, "-l", &log]);
+    let answer = run("psql", &["-h", data, "-U", "postgres", "-d", "postgres", "-XqAtc", sql]);
+    let stopped = run("pg_ctl", &["stop", "-w", "-s", "-m", "fast", "-D", data]);
+    for output in [&started, &answer, &stopped] {
+        let log = std::fs::read_to_string(&log).unwrap_or_default();
+        assert!(output.status.success(), "{sql} in {data}: {output:?}\n{log}");
+    }
+    String::from_utf8(answer.stdout).expect("UTF-8").trim_end().to_owned()
 }

@@ -308,7 +308,7 @@ async fn a_damaged_page_is_told() {
     archive(&a);
     let mut job = back(&a, &all.readable[0], a.root.path().join("restored"));
     let recovery = job.recovery.as_mut().unwrap();
-    recovery.target = Target::Time(WallMillis(moment.parse().unwrap()));
+    recovery.target = Target::time(WallMillis(moment.parse().unwrap()));
     store.restore(&job).await.unwrap();
     let found = verify(&a, job.data);
     assert!(found.starts_with("t|100000|"), "{found}");

@@ -1,0 +1,103 @@
+//! A restore that stays in recovery: a stopped standby whose WAL ends at the target.
+
+use std::path::Path;
+
+use quorate_backup::log::Reach;
+use quorate_backup::restore::{Target, server_in};
+use serde::{Deserialize, Serialize};
+
+use super::recover::Order;
+use crate::domain::types::{Lsn, SystemId, Timeline};
+use crate::postgres::controldata::{ClusterState, ControlData};
+use crate::postgres::files;
+use crate::postgres::os_user::OsUser;
+use crate::postgres::standalone::PAUSED_FILE;
+
+/// Where a restore has paused. Every replay removes this record before it starts.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Paused {
+    timeline: Timeline,
+    /// The end of the replayed WAL.
+    end: Lsn,
+    /// The target as text, only compared for equality.
+    target: String,
+    time_micros: Option<u64>,
+}
+
+fn describe(target: &Target, inclusive: bool) -> String {
+    format!("{target:?}, inclusive: {inclusive}")
+}
+
+impl Paused {
+    fn new(timeline: Timeline, end: Lsn, target: &Target, inclusive: bool) -> Self {
+        let time_micros = if let Target::Time(at) = target { Some(at.0) } else { None };
+        Self { timeline, end, target: describe(target, inclusive), time_micros }
+    }
+
+    /// Makes the data directory a standby that has paused at `end`.
+    pub(super) fn write(order: &Order<'_>, end: Lsn) -> Result<(), files::Error> {
+        let paused = Self::new(order.timeline, end, &order.target, order.inclusive);
+        let (data, user) = (order.data, order.user);
+        files::as_user(user, data, || {
+            files::write_atomic(&data.join("standby.signal"), b"", 0o600, user)?;
+            files::remove_if_exists(&data.join("recovery.signal"))?;
+            let text = serde_json::to_vec(&paused).unwrap_or_default();
+            files::write_atomic(&data.join(PAUSED_FILE), &text, 0o600, user)
+        })
+    }
+
+    /// The record of a data directory in which no server runs.
+    pub fn read(data: &Path, user: &OsUser) -> Option<Self> {
+        let text = files::as_user(user, data, || files::read_if_exists(&data.join(PAUSED_FILE)));
+        serde_json::from_slice(&text.ok()??).ok().filter(|_| server_in(data).is_none())
+    }
+
+    /// Whether the data is still the paused standby of this cluster, and `reach` has the WAL that follows it.
+    pub fn is_continued_by(&self, control: &ControlData, system: SystemId, reach: &Reach) -> bool {
+        control.system_id == system
+            && control.state == ClusterState::ShutDownInRecovery
+            && control.replayed() <= self.end
+            && self.timeline == reach.timeline()
+            && reach.from <= control.redo
+            && self.end <= reach.to
+    }
+
+    /// Whether it is certain that the replay has not passed `target`. PostgreSQL would not always notice that it has.
+    pub fn precedes(&self, target: &Target, inclusive: bool) -> bool {
+        self.target == describe(target, inclusive)
+            || match target {
+                Target::Latest => true,
+                Target::Lsn(lsn) => *lsn >= self.end,
+                Target::Time(at) => self.time_micros.is_some_and(|paused| at.0 > paused),
+                Target::Name(_) | Target::Transaction(_) => false,
+            }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_backup::restore::WallMicros;
+
+    use super::*;
+
+    #[test]
+    fn a_replay_continues_only_to_a_target_that_is_certainly_ahead() {
+        let (time, lsn) = (|at| Target::Time(WallMicros(at)), |at| Target::Lsn(Lsn(at)));
+        let cases = [
+            (time(50), time(51), true, true),
+            (time(50), time(50), true, true),
+            (time(50), time(50), false, false),
+            (time(50), time(49), true, false),
+            (time(50), lsn(100), false, true),
+            (time(50), lsn(99), true, false),
+            (time(50), Target::Latest, true, true),
+            (lsn(90), time(u64::MAX), true, false),
+            (Target::Transaction(7), Target::Transaction(7), true, true),
+            (Target::Transaction(7), Target::Transaction(8), true, false),
+        ];
+        for (first, next, inclusive, expected) in cases {
+            let paused = Paused::new(Timeline(1), Lsn(100), &first, true);
+            assert_eq!(paused.precedes(&next, inclusive), expected, "{first:?}, {next:?}");
+        }
+    }
+}

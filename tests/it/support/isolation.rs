@@ -1,0 +1,40 @@
+//! Mount namespaces in which the files of other clusters do not exist, as on another machine.
+
+use std::ffi::CString;
+use std::io;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::process::CommandExt as _;
+use std::path::Path;
+use std::process::Command;
+use std::ptr::null;
+
+/// Runs `command` where the directory of every test cluster is empty and read-only, except the one that contains `own`.
+pub fn isolate(command: &mut Command, own: Option<&Path>) {
+    let entries = std::fs::read_dir("/tmp").expect("/tmp").flatten().map(|entry| entry.path());
+    let is_cluster = |dir: &Path| {
+        dir.file_name().is_some_and(|name| name.as_bytes().starts_with(b"quo-"))
+            && dir.join("n1.toml").exists()
+    };
+    let hidden: Vec<CString> = entries
+        .filter(|dir| is_cluster(dir) && own.is_none_or(|own| !own.starts_with(dir)))
+        .map(|dir| CString::new(dir.as_os_str().as_bytes()).expect("a path"))
+        .collect();
+    let check = |code| if code == 0 { Ok(()) } else { Err(io::Error::last_os_error()) };
+    // SAFETY: only system calls run between fork and exec, on strings that were allocated before.
+    unsafe {
+        command.pre_exec(move || {
+            check(libc::unshare(libc::CLONE_NEWNS))?;
+            let flags = libc::MS_REC | libc::MS_SLAVE;
+            check(libc::mount(null(), c"/".as_ptr(), null(), flags, null()))?;
+            for dir in &hidden {
+                let tmpfs = c"tmpfs".as_ptr();
+                match check(libc::mount(tmpfs, dir.as_ptr(), tmpfs, libc::MS_RDONLY, null())) {
+                    // The cluster of another test, which has finished since.
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                    mounted => mounted?,
+                }
+            }
+            Ok(())
+        });
+    }
+}
