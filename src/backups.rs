@@ -8,6 +8,7 @@
 //!   command  base backups by a tool of the operator's
 //!   trial    a restore beside the data, to see whether all is well
 //!   recover  a restored data directory replays the log up to a target
+//!   signals  the refresh token from the control plane, and the end of the process
 //!   spool    its directory beside the data, and whether it still runs
 //!   fetch    how its PostgreSQL gets the log: `hanode fetch-log`
 //!   follow   the data of a member whose cluster another data centre leads
@@ -27,6 +28,7 @@ pub mod follow;
 mod limits;
 pub mod paused;
 pub mod recover;
+pub mod signals;
 pub mod spool;
 mod stream;
 mod tool;
@@ -39,7 +41,6 @@ use std::time::Duration;
 use quorate_backup::Sites;
 use quorate_backup::keep::{self, Member, Plan};
 use quorate_backup::retention::Counts;
-use tokio::time::sleep;
 
 use command::Order;
 use follow::Follower;
@@ -57,8 +58,6 @@ use crate::small_file;
 const SUPERUSER: &str = "postgres";
 /// Where memory runs out, this process ends before anything that a lease needs.
 const OOM_SCORE: &str = "500";
-/// How often is looked whether the daemon that has started it is still there.
-const LOOK: Duration = Duration::from_secs(1);
 
 /// Why backups cannot be looked after.
 #[derive(Debug, thiserror::Error)]
@@ -118,6 +117,7 @@ pub fn endpoints(config: &Config) -> Vec<String> {
 /// When, and how much.
 pub fn plan(backup: &config::Backup) -> Plan {
     Plan {
+        intervals: keep::Intervals::new(backup.archive_interval),
         every: backup.every_hours.map(|hours| Duration::from_secs(hours * 3600)),
         window: Duration::from_secs(backup.keep_days * 86_400),
         keep: Counts {
@@ -184,6 +184,7 @@ pub async fn run(config: &Config) -> Result<(), Error> {
             None => drop(std::fs::remove_file(config.command_note(member))),
         }
     }
+    let mut keepers = signals::Keepers::default();
     // With a command alone the tool has a place of its own.
     if !backup.sites.is_empty() {
         let (sites, plan) = (sites(backup)?, plan(backup));
@@ -204,7 +205,15 @@ pub async fn run(config: &Config) -> Result<(), Error> {
             tokio::spawn(trial::make_room(ground.clone()));
             let tries = trial::by_itself(ground);
             let end = follow::end(endpoints(config), settings.follow);
-            tokio::spawn(keep::keep(member, sites.clone(), plan.clone(), tries, end));
+            let signals = keepers.signals(&member.cluster, endpoints(config));
+            keepers.tasks.spawn(keep::keep(
+                member,
+                sites.clone(),
+                plan.clone(),
+                tries,
+                end,
+                signals,
+            ));
         }
     } else {
         for member in &config.members {
@@ -213,9 +222,6 @@ pub async fn run(config: &Config) -> Result<(), Error> {
             trial::forget(member).await;
         }
     }
-    let parent = nix::unistd::getppid();
-    while nix::unistd::getppid() == parent {
-        sleep(LOOK).await;
-    }
+    keepers.run().await;
     Ok(())
 }

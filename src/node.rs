@@ -279,7 +279,7 @@ pub async fn run(config: Config, journal: Journal) -> Result<(), Error> {
     let (all, ending) = (stopping.clone(), stopping.clone());
     let (own, by) = (config.clone(), identity.clone());
     let proxy = tokio::spawn(async move { proxy::keep(&own, by, ending).await });
-    tokio::spawn(backup::look_after(config.clone(), stopping.clone()));
+    let backup = backup::Process::start(config.clone());
     // The agent comes first: a running primary needs its renewals, and any controller gives them.
     let (alarms, node_alarms) = NodeAlarms::new();
     let keeper = learned::Keeper::new(&config);
@@ -399,6 +399,7 @@ pub async fn run(config: Config, journal: Journal) -> Result<(), Error> {
     if all.get() {
         // Its clients hear that it ends.
         drop(tokio::time::timeout(FAREWELL, proxy).await);
+        backup.stop().await;
     }
     living.abort();
     outcome

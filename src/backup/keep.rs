@@ -1,33 +1,43 @@
-//! Looks after the backups of one member: sends the log while it leads, and takes base backups when they are due.
+//! Manages the backups of one member: archives WAL while it is the primary, and takes base backups when they are due.
 //!
-//! It decides nothing about leadership, and needs no control plane. Each member's process does the same, and they find
-//! out from the sites what the others have done: the primary sends the log, and the first standby that streams takes
-//! the next base backup, or the primary if none does. The same holds for restores that are tried.
+//! It decides nothing about leadership and works without the control plane. Every member runs the same loop and learns from
+//! the repositories what the others have done. The first streaming standby takes the next base backup or test restore, or
+//! the primary if none does. Requests cost money, so the loop polls only the local server; see `docs/backup-cost.md`.
 //!
 //! ```text
-//!   judge  what there is at the sites, and what follows from it
-//!   due    whether something is due, and whose turn it is
-//!   take   a base backup now
-//!   tidy   what is needed no more
-//!   heal   what only one site has
+//!   archiver   when the primary uploads WAL
+//!   release    when a standby checks which WAL it may release
+//!   refresh    how members announce changes in the repositories
+//!   schedule   when a member surveys the repositories
+//!   judge      the survey, and what follows from it
+//!   due        whether a backup or test restore is due, and whose turn it is
+//!   take       a base backup
+//!   tidy       expiry
+//!   heal       copies what only one repository has
 //! ```
 
+mod archiver;
 pub mod due;
 mod heal;
+mod intervals;
 mod judge;
 mod place;
+mod refresh;
+mod release;
 mod restorable;
+mod schedule;
 mod settings;
 mod take;
 mod tidy;
 
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use quorate_domain::backup::{Coverage, Note};
-use quorate_domain::types::{Lsn, Timeline, WallMillis};
+use quorate_domain::types::{Timeline, WallMillis};
 use quorate_host::small_file;
 use quorate_postgres::connect;
 use quorate_postgres::sql::Session;
@@ -35,9 +45,15 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tracing::{debug, info, warn};
 
+use self::archiver::{Archiver, FlushPoint};
 use self::heal::Healer;
-use self::judge::Survey;
+pub use self::intervals::Intervals;
+use self::intervals::TICK;
+use self::judge::{BackupFailure, Survey, list_records};
 pub use self::place::{Place, place};
+pub use self::refresh::{Signals, archive_target, request_refresh};
+use self::release::ReleaseSchedule;
+use self::schedule::SurveySchedule;
 pub use self::settings::{Member, Plan};
 pub use self::take::{Work, log_arrives, take};
 use self::tidy::Tidier;
@@ -45,17 +61,6 @@ use crate::log::{self, Mark, Shipper, Source, now};
 use crate::retention::Rules;
 use crate::{Error, Sites};
 
-/// The log that was flushed is sent so often.
-const TICK: Duration = Duration::from_secs(1);
-/// How often a standby looks how far the sites have the log.
-const LOOK: Duration = Duration::from_secs(10);
-/// How often a primary makes sure that no other data centre leads.
-const CONFIRM: Duration = Duration::from_secs(30);
-/// How often is looked whether something is due. Lists cost money in a cloud.
-const JUDGE: Duration = Duration::from_secs(600);
-/// The same while something is, and once that has lasted for long: a first backup may take hours.
-const JUDGE_FIRST: Duration = Duration::from_secs(5);
-const JUDGE_LATER: Duration = Duration::from_secs(60);
 /// Longest wait for PostgreSQL.
 const ANSWER: Duration = Duration::from_secs(5);
 /// The agent is told at least so often how far the log has got: while nobody writes that is all the news.
@@ -89,56 +94,60 @@ struct Sight {
     leads: Option<Mark>,
     /// What a standby gets, if it does, and how far its files are whole.
     streams: Option<Mark>,
+    /// The next transaction ID, read after the LSNs.
+    next_xid: u32,
 }
 
-/// Looks after the backups of a member for as long as it is asked to.
-pub async fn keep(member: Member, sites: Sites, plan: Plan, tries: Try, end: End) -> Infallible {
+/// Manages the backups of a member until the process stops, and then archives the remaining WAL.
+pub async fn keep(
+    member: Member,
+    sites: Sites,
+    plan: Plan,
+    tries: Try,
+    end: End,
+    signals: Signals,
+) {
     // What the process before had not sent has to be kept, also while no site says how far that was.
     let path = member.note.clone();
     let before = tokio::task::spawn_blocking(move || small_file::read(&path).ok().flatten()).await;
     let before = before.ok().flatten().and_then(|text| serde_json::from_str(&text).ok());
-    let Note { log_wanted, log_until, .. } = before.unwrap_or_default();
-    let note = Note { log_wanted, log_until, log_bytes_max: plan.log_bytes_max, ..Note::default() };
+    let Note { log_wanted, log_until, coverage, .. } = before.unwrap_or_default();
+    let refresh_token = coverage.refresh_token.or(Some(0));
+    let note = Note {
+        log_wanted,
+        log_until,
+        log_bytes_max: plan.log_bytes_max,
+        coverage: Coverage { refresh_token, ..Coverage::default() },
+        ..Note::default()
+    };
+    let mut stopping = signals.stopping.clone();
     let mut keeper = Keeper {
         member,
         sites,
         plan,
         tries,
+        signals,
         note,
         written: None,
+        archiver: None,
+        cluster_token: None,
+        survey: SurveySchedule::default(),
+        records: None,
+        tablespaces: None,
+        has_new_tablespace: false,
+        backed_up_tablespaces: BTreeSet::new(),
         none_since: None,
-        hurries: true,
         lasting: Vec::new(),
         backup: None,
         failed: None,
         trial: None,
         untried: None,
     };
-    let mut pause = PAUSE_MIN;
-    loop {
-        let begun = Instant::now();
-        let trouble = match keeper.serve().await {
-            Err(trouble) => trouble,
-            Ok(never) => match never {},
-        };
-        // To ask the server costs nothing, and it may be the primary when it is back.
-        if begun.elapsed() > PAUSE_MAX || matches!(trouble, Trouble::Server(_)) {
-            pause = PAUSE_MIN;
-        }
-        match trouble {
-            Trouble::Site(error) => {
-                keeper.note.problems = vec![error.to_string()];
-                keeper.write().await;
-                if let Error::Deposed { leader, .. } = error {
-                    end(keeper.member.clone(), leader).await;
-                }
-            }
-            // What is wrong with the server is said by its agent.
-            Trouble::Server(error) => debug!(%error, "PostgreSQL is not asked"),
-        }
-        sleep(pause).await;
-        pause = (pause * 2).min(PAUSE_MAX);
+    tokio::select! {
+        never = keeper.run(&end) => match never {},
+        Ok(_) = stopping.wait_for(|stopping| *stopping) => {}
     }
+    keeper.drain().await;
 }
 
 struct Keeper {
@@ -146,18 +155,29 @@ struct Keeper {
     sites: Sites,
     plan: Plan,
     tries: Try,
+    signals: Signals,
     note: Note,
     written: Option<Note>,
+    /// Present on the primary. It outlives the connection to the server, to archive the WAL of a shutdown.
+    archiver: Option<Archiver>,
+    /// The last combined refresh token that was acted on.
+    cluster_token: Option<u64>,
+    survey: SurveySchedule,
+    /// Names of the backups and test restores at the primary's last survey.
+    records: Option<Vec<String>>,
+    /// OIDs of the server's user tablespaces; `None` until it has answered.
+    tablespaces: Option<BTreeSet<u32>>,
+    /// Whether a tablespace was created and this member has not started a base backup since.
+    has_new_tablespace: bool,
+    /// The tablespaces at the start of this member's last base backup, unless it failed.
+    backed_up_tablespaces: BTreeSet<u32>,
     /// Since when it is known that one more backup cannot wait, if it cannot.
     none_since: Option<WallMillis>,
-    /// Whether it looks again soon: something is due, and it may be this member's turn in a moment.
-    hurries: bool,
     /// What is wrong until the next look at the backups.
     lasting: Vec<String>,
     /// The backup that is being taken, or why there was none.
     backup: Option<JoinHandle<Option<String>>>,
-    /// Why the last one failed, until that is judged.
-    failed: Option<String>,
+    failed: Option<BackupFailure>,
     /// The restore that is being tried, or why it could not be.
     trial: Option<JoinHandle<Result<(), String>>>,
     /// Why the last one could not be tried here, and when that was.
@@ -165,12 +185,43 @@ struct Keeper {
 }
 
 impl Keeper {
+    /// Serves, and starts again after each error.
+    async fn run(&mut self, end: &End) -> Infallible {
+        let mut pause = PAUSE_MIN;
+        loop {
+            let begun = Instant::now();
+            let Err(trouble) = self.serve().await;
+            // To ask the server costs nothing, and it may be the primary when it is back.
+            if begun.elapsed() > PAUSE_MAX || matches!(trouble, Trouble::Server(_)) {
+                pause = PAUSE_MIN;
+            }
+            match trouble {
+                Trouble::Site(error) => {
+                    self.archiver = None;
+                    self.note.problems = vec![error.to_string()];
+                    self.write().await;
+                    if let Error::Deposed { leader, .. } = error {
+                        end(self.member.clone(), leader).await;
+                    }
+                }
+                // What is wrong with the server is said by its agent.
+                Trouble::Server(error) => {
+                    debug!(%error, "PostgreSQL is not asked");
+                    self.drain().await;
+                }
+            }
+            sleep(pause).await;
+            pause = (pause * 2).min(PAUSE_MAX);
+        }
+    }
+
     async fn serve(&mut self) -> Result<Infallible, Trouble> {
         let mut session = Session::new(self.member.server.clone(), ANSWER);
         let ask = "SELECT s.system_identifier::text AS system, \
                    (SELECT setting FROM pg_settings WHERE name = 'wal_segment_size') AS segment, \
                    current_setting('wal_level') AS level FROM pg_control_system() s";
         let row = session.row(ask).await?;
+        self.archiver = None;
         let (system, segment_bytes) = (row.text("system")?.to_owned(), row.parse("segment")?);
         if row.text("level")? == "minimal" {
             let why =
@@ -181,84 +232,77 @@ impl Keeper {
         let place = Place::of(&self.member, &system, &self.sites.hurried(true)).await?;
         let patient = Place { sites: place.sites.hurried(false), ..place.clone() };
         let source = Source { wal: self.member.data.join("pg_wal"), segment_bytes };
-        let to = (&place.sites, &place.seal);
-        let mut shipper: Option<(Timeline, Shipper)> = None;
-        let (mut looked, mut judged) = (None::<Instant>, None::<Instant>);
-        let (mut confirming, mut surveying) = (JoinSet::new(), JoinSet::new());
-        let (mut healer, mut calm) = (Healer::begin(patient.clone()), Instant::now());
+        let intervals = self.plan.intervals;
+        let mut releases = ReleaseSchedule::new(intervals, segment_bytes);
+        let (mut confirming, mut surveying, mut listing) =
+            (JoinSet::new(), JoinSet::new(), JoinSet::new());
+        let (mut confirmed, mut listed) = ((Instant::now(), self.note.log_until), Instant::now());
+        let mut healer = Healer::begin(patient.clone());
         let mut tidier: Option<(Timeline, Tidier)> = None;
-        info!(
-            cluster = self.member.cluster,
-            member = self.member.name,
-            "its backups are looked after"
-        );
+        self.survey.request();
+        info!(cluster = self.member.cluster, member = self.member.name, "managing backups");
         loop {
+            let tick = Instant::now();
+            let is_announced = self.receive_refresh().await;
             let sight = self.look(&mut session).await?;
             self.note.problems.clone_from(&self.lasting);
-            if let Some((timeline, flushed)) = sight.leads {
-                // What a deposed primary still sends of its epoch is never read. Another one it must not begin.
-                let begins = shipper.as_ref().is_none_or(|(of, _)| *of != timeline);
-                if let Some(Ok(confirmed)) = confirming.try_join_next() {
-                    confirmed?;
+            if let Some((timeline, lsn)) = sight.leads {
+                let flush = FlushPoint { lsn, next_xid: sight.next_xid, at: tick };
+                if self.archiver.as_ref().is_none_or(|one| one.archived().0 != timeline) {
+                    self.start_archiver(&place, &source, timeline, flush).await?;
                 }
-                if confirming.is_empty() {
-                    let sites = patient.sites.clone();
-                    confirming.spawn(async move {
-                        sleep(CONFIRM).await;
-                        sites.confirm().await
-                    });
-                }
-                if begins {
-                    place.sites.confirm().await?;
-                    let (sites, seal) = (place.sites.clone(), place.seal.clone());
-                    let begun = Shipper::begin(sites, seal, source.clone(), timeline, flushed);
-                    let begun = begun.await?;
-                    let (seen, reached) = (self.note.log_until, (timeline, begun.until()));
-                    log::fill(to, &source, sight.leads, seen, reached).await?;
-                    shipper = Some((timeline, begun));
-                }
-                if let Some((_, shipper)) = &mut shipper {
-                    let gaps = if begins { 0 } else { shipper.gaps().len() };
-                    self.ship(shipper, timeline, flushed, sight.at).await;
-                    if shipper.gaps().len() > gaps {
-                        // What was before it is out of reach, and a new backup is due.
-                        (self.note.coverage.from, judged, surveying) = (None, None, JoinSet::new());
-                    }
+                if self.archive(flush, sight.at, is_announced).await {
+                    // The backups before the gap no longer lead to the present, so a new one is due.
+                    (self.note.coverage.from, surveying) = (None, JoinSet::new());
+                    self.announce_change();
                 }
                 if tidier.as_ref().is_none_or(|(of, _)| *of != timeline) {
                     let rules = Rules {
                         window_ms: u64::try_from(self.plan.window.as_millis()).unwrap_or(u64::MAX),
+                        counts: self.plan.keep,
                         current: Some(timeline),
                         segment_bytes: Some(segment_bytes),
                         ..Rules::default()
                     };
                     tidier = Some((timeline, Tidier::begin(patient.clone(), rules)));
                 }
+                if listing.is_empty() && listed.elapsed() >= intervals.listing {
+                    listed = tick;
+                    listing.spawn(list_records(place.sites.clone()));
+                }
             } else {
-                (shipper, tidier) = (None, None);
-                if looked.is_none_or(|at| at.elapsed() > LOOK) {
-                    looked = Some(Instant::now());
-                    if let Some(reached) = log::reached(&place.sites).await?
-                        && log::fill(to, &source, sight.streams, self.note.log_until, reached)
-                            .await?
-                    {
-                        (self.note.log_wanted, self.note.log_until) =
-                            (Some(reached.1), Some(reached));
-                    }
+                (self.archiver, tidier) = (None, None);
+                if releases.start_check(sight.streams, self.note.log_until) {
+                    self.release_wal(&place, &source, sight.streams).await?;
                 }
             }
-            if !self.hurries {
-                calm = Instant::now();
+            if let Some(Ok(Ok(records))) = listing.try_join_next()
+                && self.records.as_ref().is_some_and(|known| *known != records)
+            {
+                self.announce_change();
             }
-            let soon = (calm.elapsed() / 60).clamp(JUDGE_FIRST, JUDGE_LATER);
-            let pause = if self.hurries { soon } else { JUDGE };
-            let ended = self.backup.as_ref().is_some_and(JoinHandle::is_finished)
-                || self.trial.as_ref().is_some_and(JoinHandle::is_finished);
-            if surveying.is_empty() && (ended || judged.is_none_or(|at| at.elapsed() > pause)) {
-                judged = Some(Instant::now());
-                if self.settle().await {
-                    surveying.spawn(Survey::of(self.member.clone(), place.clone()));
-                }
+            if let Some(Ok(result)) = confirming.try_join_next() {
+                result?;
+            }
+            // The ownership check also finds out when a failed repository works again.
+            let has_failed = place.sites.health().iter().any(|site| site.why.is_some());
+            let since = confirmed.0.elapsed();
+            let is_needed = self.note.log_until != confirmed.1 || since > intervals.idle * 2;
+            if confirming.is_empty()
+                && since >= intervals.ownership
+                && (has_failed || sight.leads.is_some() && is_needed)
+            {
+                confirmed = (tick, self.note.log_until);
+                let sites = patient.sites.clone();
+                confirming.spawn(async move { sites.confirm().await });
+            }
+            let poll_interval = (!is_announced).then_some(intervals.survey);
+            if self.settle().await && surveying.is_empty() && self.survey.is_due(poll_interval) {
+                self.survey.mark_started();
+                surveying.spawn(Survey::of(self.survey_request(sight), place.clone()));
+            }
+            if let Some(problem) = tidier.as_ref().and_then(|(_, tidier)| tidier.problem()) {
+                self.say(&problem);
             }
             healer.leads(sight.leads.is_some());
             healer.problems().iter().for_each(|problem| self.say(problem));
@@ -270,7 +314,7 @@ impl Keeper {
                 }
             }
             self.write().await;
-            let next = Instant::now() + TICK;
+            let next = tick + if sight.leads.is_some() { intervals.tick() } else { TICK };
             // At once: whose turn it is depends on marks that others make meanwhile.
             if let Ok(Some(Ok(survey))) = timeout_at(next, surveying.join_next()).await {
                 self.judge(&patient, survey, sight);
@@ -279,46 +323,139 @@ impl Keeper {
         }
     }
 
-    async fn look(&self, session: &mut Session) -> Result<Sight, Trouble> {
+    async fn look(&mut self, session: &mut Session) -> Result<Sight, Trouble> {
         // The first segment of a timeline is received from its beginning, long after that was replayed.
+        // age() counts from the next transaction ID without assigning it; 3 is the first normal one.
         let ask = "SELECT r AS standby, \
                    CASE WHEN NOT r THEN substr(pg_walfile_name(pg_current_wal_lsn()), 1, 8) END AS timeline, \
-                   CASE WHEN NOT r THEN pg_current_wal_flush_lsn() END AS flushed, \
-                   w.received_tli AS streams, least(pg_last_wal_replay_lsn(), w.flushed_lsn) AS whole \
+                   CASE WHEN NOT r THEN pg_current_wal_flush_lsn() END AS flushed, age('3'::xid) AS xid_age, \
+                   w.received_tli AS streams, least(pg_last_wal_replay_lsn(), w.flushed_lsn) AS whole, \
+                   (SELECT string_agg(oid::text, ' ') FROM pg_tablespace WHERE oid >= 16384) AS tablespaces \
                    FROM pg_is_in_recovery() r LEFT JOIN pg_stat_wal_receiver w ON w.status = 'streaming'";
         let at = now();
         let row = session.row(ask).await?;
+        let next_xid = row.parse::<i32>("xid_age")?.cast_unsigned().wrapping_add(3);
         let streams = match row.optional("streams")? {
             Some(_) => Some((Timeline(row.parse("streams")?), row.lsn("whole")?)),
             None => None,
         };
+        let oids = row.optional("tablespaces")?.unwrap_or_default().split(' ');
+        let oids: BTreeSet<u32> = oids.filter_map(|oid| oid.parse().ok()).collect();
+        let has_more = self.tablespaces.as_ref().is_some_and(|known| !oids.is_subset(known));
+        self.tablespaces = Some(oids);
         if row.flag("standby")? {
-            return Ok(Sight { at, leads: None, streams });
+            return Ok(Sight { at, leads: None, streams, next_xid });
+        }
+        if has_more {
+            self.has_new_tablespace = true;
+            self.survey.request();
         }
         let timeline = u32::from_str_radix(row.text("timeline")?, 16);
         let timeline = timeline.map_err(|_| connect::Error::Answer("timeline".to_owned()))?;
-        Ok(Sight { at, leads: Some((Timeline(timeline), row.lsn("flushed")?)), streams })
+        Ok(Sight { at, leads: Some((Timeline(timeline), row.lsn("flushed")?)), streams, next_xid })
     }
 
-    /// Sends what was flushed at `at`. What fails is tried again with the next tick: the log is kept until then.
-    async fn ship(
-        &mut self,
-        shipper: &mut Shipper,
-        timeline: Timeline,
-        flushed: Lsn,
-        at: WallMillis,
-    ) {
-        while shipper.until() < flushed {
-            if let Err(error) = shipper.ship(flushed).await {
-                self.say(&error.to_string());
-                break;
-            }
+    /// Acts on refresh requests from this node and from other members. Returns whether all members announce their changes.
+    async fn receive_refresh(&mut self) -> bool {
+        if refresh::take_request(&self.member.note).await {
+            self.announce_change();
         }
-        if shipper.until() >= flushed {
+        let token = *self.signals.refresh_token.borrow();
+        if token.is_some() && token != self.cluster_token {
+            self.cluster_token = token;
+            self.refresh();
+        }
+        token.is_some()
+    }
+
+    /// Makes all members refresh, this one included.
+    fn announce_change(&mut self) {
+        let token = self.note.coverage.refresh_token.get_or_insert(0);
+        *token = now().0.max(token.wrapping_add(1));
+        self.refresh();
+    }
+
+    fn refresh(&mut self) {
+        self.survey.request();
+        if let Some(archiver) = &mut self.archiver {
+            archiver.request_upload();
+        }
+    }
+
+    /// Starts archiving a timeline, after what the repositories lack of earlier ones.
+    async fn start_archiver(
+        &mut self,
+        place: &Place,
+        source: &Source,
+        timeline: Timeline,
+        flush: FlushPoint,
+    ) -> Result<(), Error> {
+        // What a deposed primary still sends of its epoch is never read. Another one it must not begin.
+        place.sites.confirm().await?;
+        let (sites, seal) = (place.sites.clone(), place.seal.clone());
+        let shipper = Shipper::begin(sites, seal, source.clone(), timeline, flush.lsn).await?;
+        let (own, reached) = (Some((timeline, flush.lsn)), (timeline, shipper.until()));
+        log::fill((&place.sites, &place.seal), source, own, self.note.log_until, reached).await?;
+        let has_gap = !shipper.gaps().is_empty();
+        self.archiver =
+            Some(Archiver::new(shipper, source.clone(), timeline, self.plan.intervals, flush));
+        if has_gap {
+            self.note.coverage.from = None;
+            self.announce_change();
+        }
+        self.survey.request();
+        Ok(())
+    }
+
+    /// Archives the WAL that was flushed at `at`, if that is due. Returns whether some of it was already removed.
+    async fn archive(&mut self, flush: FlushPoint, at: WallMillis, may_defer: bool) -> bool {
+        let Some(archiver) = &mut self.archiver else { return false };
+        let gaps = archiver.gap_count();
+        let (has_all_commits, error) = archiver.tick(flush, may_defer).await;
+        let (archived, has_new_gap) = (archiver.archived(), archiver.gap_count() > gaps);
+        if has_all_commits {
             self.note.coverage.until = Some(at);
         }
-        self.note.log_wanted = Some(shipper.until());
-        self.note.log_until = Some((timeline, shipper.until()));
+        if let Some(error) = error {
+            self.say(&error.to_string());
+        }
+        self.set_archived(archived);
+        has_new_gap
+    }
+
+    /// Archives the WAL of a primary that has stopped or is stopping.
+    async fn drain(&mut self) {
+        let Some(archiver) = &mut self.archiver else { return };
+        let before = archiver.archived();
+        let (result, archived) = (archiver.drain().await, archiver.archived());
+        match result {
+            Ok(true) => {}
+            Ok(false) => self.archiver = None,
+            Err(error) => warn!(%error, "could not archive the last WAL of a stopped primary"),
+        }
+        if archived != before {
+            self.set_archived(archived);
+            self.write().await;
+        }
+    }
+
+    /// On a standby: releases the WAL that the repositories have, after uploading what they lack before its end.
+    async fn release_wal(
+        &mut self,
+        place: &Place,
+        source: &Source,
+        own: Option<Mark>,
+    ) -> Result<(), Error> {
+        let Some(reached) = log::reached(&place.sites).await? else { return Ok(()) };
+        let to = (&place.sites, &place.seal);
+        if log::fill(to, source, own, self.note.log_until, reached).await? {
+            self.set_archived(reached);
+        }
+        Ok(())
+    }
+
+    fn set_archived(&mut self, archived: Mark) {
+        (self.note.log_wanted, self.note.log_until) = (Some(archived.1), Some(archived));
     }
 
     fn say(&mut self, problem: &str) {

@@ -8,6 +8,8 @@
 //! ```text
 //!   piece   names, and which pieces have the log from one position to another
 //!   ship    from the primary's pg_wal to the sites
+//!   record  WAL records in pg_wal
+//!   idle    WAL that may wait
 //!   fill    what the primary lacked, from the other members
 //!   reach   how far the sites have it, and where it has gaps
 //!   gather  back into segments, as a recovery asks for them
@@ -15,16 +17,21 @@
 
 mod fill;
 mod gather;
+mod idle;
 mod piece;
 mod reach;
+mod record;
 mod ship;
 #[cfg(test)]
 mod simulation;
 
 pub use fill::{Mark, fill};
 pub use gather::Gatherer;
+pub use idle::IDLE_UPLOAD_INTERVAL;
+pub(crate) use idle::IdleScanner;
 pub use piece::{FOLDER_BYTES, Piece, SLICE_BYTES};
 pub use reach::Reach;
+pub(crate) use record::durable_end;
 pub use ship::{Gap, Shipper, Source, now};
 
 use std::collections::BTreeSet;

@@ -217,7 +217,7 @@ pub(super) async fn run(
         true => args.file.read_selected()?,
         false => args.file.read()?,
     };
-    match &args.command {
+    let result = match &args.command {
         Order::List => list::list(&known, cluster, format).await,
         Order::Now { fast } => now(&known, cluster, *fast, format).await,
         Order::Verify { whole } => verify::verify(&known, cluster, *whole, format).await,
@@ -226,7 +226,17 @@ pub(super) async fn run(
         Order::Expire(args) => retention::expire(args, &known, cluster, format).await,
         Order::Resume(args) => resume::run(args, &known, cluster, format).await,
         Order::Key => key::key(&known, cluster).await,
+    };
+    // A failed command can have changed the status too, as a failed test restore does.
+    if let Some(node) = &known.node
+        && !matches!(args.command, Order::List | Order::Retention(_))
+    {
+        let is_meant = |name: &str| cluster.is_none_or(|wanted| wanted == name);
+        for member in node.members.iter().filter(|member| is_meant(member.cluster.as_str())) {
+            keep::request_refresh(&node.backup_note(member)).await;
+        }
     }
+    result
 }
 
 /// The member of this node that is meant.

@@ -1,14 +1,34 @@
 //! The process that looks after the backups of this node's members.
 
-use tokio::task::spawn_blocking;
+use tokio::task::{JoinHandle, spawn_blocking};
 use tracing::warn;
 
 use super::child;
+use crate::backups::signals::DRAIN_TIMEOUT;
 use crate::backups::trial;
 use crate::config::Config;
 
+/// The supervisor of `hanode backup`. The process outlives the members, so that it can archive the WAL of their shutdown.
+pub(super) struct Process {
+    stop: crate::watch::Sender<bool>,
+    task: JoinHandle<()>,
+}
+
+impl Process {
+    pub(super) fn start(config: Config) -> Self {
+        let (stop, stopping) = crate::watch::channel(false);
+        Self { stop, task: tokio::spawn(look_after(config, stopping)) }
+    }
+
+    /// Asks the process to archive the remaining WAL and exit, and waits for that.
+    pub(super) async fn stop(self) {
+        self.stop.send_replace(true);
+        drop(tokio::time::timeout(DRAIN_TIMEOUT, self.task).await);
+    }
+}
+
 /// Keeps it running where the node has somewhere to write to. Where it has not, no log is kept for that any more.
-pub(super) async fn look_after(config: Config, stopping: crate::watch::Receiver<bool>) {
+async fn look_after(config: Config, stopping: crate::watch::Receiver<bool>) {
     if config.members.is_empty() {
         return;
     }

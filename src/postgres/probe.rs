@@ -10,6 +10,11 @@ use super::connect::{Connection, Error, Row, Target};
 use super::sql::Session;
 use crate::domain::types::Lsn;
 
+/// Prefix of the logical message that [`write()`] emits. WAL archiving recognizes the probe by it and by [`MESSAGE`].
+pub const PREFIX: &str = "quorate";
+/// Content of that message.
+pub const MESSAGE: &str = "probe";
+
 /// How a question was answered.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
@@ -130,7 +135,9 @@ pub async fn fresh(target: &Target, deadline: Duration) -> Outcome {
 /// cannot write, it asks what was replayed.
 pub async fn write(session: &mut Session, deadline: Duration) -> Outcome {
     // Transactional: a commit without a transaction id is not flushed.
-    let sql = "SELECT CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() \
-               ELSE pg_logical_emit_message(true, 'quorate', 'probe') END";
-    session.query_within(sql, deadline).await.into()
+    let sql = format!(
+        "SELECT CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() \
+         ELSE pg_logical_emit_message(true, '{PREFIX}', '{MESSAGE}') END"
+    );
+    session.query_within(&sql, deadline).await.into()
 }

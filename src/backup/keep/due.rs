@@ -6,8 +6,7 @@ use quorate_domain::types::WallMillis;
 
 /// A mark that is older was left by somebody who was killed.
 const BUSY_MAX: Duration = Duration::from_secs(24 * 3600);
-/// The primary leaves standbys so much time to begin: each looks every ten minutes, and more often while there is no
-/// backup.
+/// Time that the primary leaves standbys to start. A standby that polls does so every ten minutes.
 const PRIMARY_WAITS: Duration = Duration::from_secs(15 * 60);
 const PRIMARY_WAITS_FIRST: Duration = Duration::from_secs(30);
 /// Standbys begin one after the other, so that the second sees the mark of the first.
@@ -42,17 +41,27 @@ fn millis(duration: Duration) -> u64 {
 
 /// Whether this member is to take a backup now.
 pub fn is_due(look: &Look, every: Duration, turn: Turn, member: &str) -> bool {
+    !is_busy(look) && look.now >= backup_turn(look, every, turn, member)
+}
+
+/// When this member takes the next backup if no other has.
+pub(super) fn backup_turn(look: &Look, every: Duration, turn: Turn, member: &str) -> WallMillis {
     // Without one that can be used there is nothing to wait for but the others.
     let (due, primary_waits) = match look.newest {
         Some(newest) => (newest.0.saturating_add(millis(every)), PRIMARY_WAITS),
         None => (look.none_since.0, PRIMARY_WAITS_FIRST),
     };
-    is_turn(WallMillis(due), look.now, look.busy, waits(turn, member, primary_waits))
+    WallMillis(due.saturating_add(millis(waits(turn, member, primary_waits))))
 }
 
-/// Whether this member is to try a restore now, which is to be tried since `due`.
-pub(super) fn is_to_try(due: WallMillis, look: &Look, turn: Turn, member: &str) -> bool {
-    is_turn(due, look.now, look.busy, waits(turn, member, PRIMARY_WAITS))
+/// When this member starts a test restore that is due at `due`, if no other has.
+pub(super) fn trial_turn(due: WallMillis, turn: Turn, member: &str) -> WallMillis {
+    WallMillis(due.0.saturating_add(millis(waits(turn, member, PRIMARY_WAITS))))
+}
+
+/// Time from `now` to `at`, or zero if that has passed.
+pub(super) fn until(at: WallMillis, now: WallMillis) -> Duration {
+    Duration::from_millis(at.0.saturating_sub(now.0))
 }
 
 /// Whether a restore should have been tried long ago.
@@ -68,9 +77,9 @@ fn waits(turn: Turn, member: &str, primary_waits: Duration) -> Duration {
     }
 }
 
-fn is_turn(due: WallMillis, now: WallMillis, busy: Option<WallMillis>, waits: Duration) -> bool {
-    let is_busy = busy.is_some_and(|at| now.0.saturating_sub(at.0) < millis(BUSY_MAX));
-    !is_busy && now.0 >= due.0.saturating_add(millis(waits))
+/// Whether another member is doing the work.
+pub(super) fn is_busy(look: &Look) -> bool {
+    look.busy.is_some_and(|at| until(look.now, at) < BUSY_MAX)
 }
 
 /// The name of a mark.
@@ -109,10 +118,8 @@ mod tests {
         assert!(!is_due(&look(None, Some(10 * day - 1)), DAY, Turn::Standby, "d"));
         assert!(is_due(&look(None, Some(8 * day)), DAY, Turn::Standby, "d"));
         assert!(!is_due(&look(None, None), DAY, Turn::Primary, "d"), "standbys come first");
-        let tries = |due, busy, turn| is_to_try(WallMillis(due), &look(None, busy), turn, "d");
-        assert!(tries(10 * day, None, Turn::Standby) && !tries(10 * day + 1, None, Turn::Standby));
-        assert!(!tries(10 * day, Some(10 * day - 1), Turn::Standby));
-        assert!(!tries(10 * day, None, Turn::Primary) && tries(9 * day, None, Turn::Primary));
+        assert_eq!(trial_turn(WallMillis(day), Turn::Standby, "d"), WallMillis(day));
+        assert_eq!(trial_turn(WallMillis(day), Turn::Primary, "d"), WallMillis(day + 900_000));
     }
 
     #[test]

@@ -27,6 +27,8 @@ pub struct Member {
 /// When, and how much.
 #[derive(Debug, Clone)]
 pub struct Plan {
+    /// How often the repositories are used.
+    pub intervals: super::Intervals,
     /// Time between two base backups; `None` for none but those that somebody orders.
     pub every: Option<Duration>,
     /// How far back every moment can be reached.

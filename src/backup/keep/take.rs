@@ -9,13 +9,13 @@ use quorate_postgres::connect::{self, Connection};
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
-use super::{ANSWER, Member, Place, Plan, due};
+use super::{ANSWER, Member, Place, Plan, due, request_refresh};
 use crate::base::{self, Backups, Progress};
 use crate::log::now;
 use crate::restore::{Target, choose};
 use crate::{Error, Sites, trial};
 
-/// How long the log may take to the sites, and how often is looked. It leaves every second.
+/// Timeout and poll interval of the wait for a new backup's WAL.
 const LOG: Duration = Duration::from_secs(60);
 const LOG_AGAIN: Duration = Duration::from_millis(500);
 /// How often whoever works says so anew.
@@ -135,7 +135,10 @@ pub async fn take(
         let (client, _driver) = connection.into_client();
         base::take(&job, client, &place.sites, &place.seal, progress).await
     };
-    let summary = Work::Backup.does(&member.name, &place.sites, taken).await??;
+    let taken = Work::Backup.does(&member.name, &place.sites, taken).await?;
+    // A standby's backup leaves no record in the WAL that would make the primary upload it.
+    request_refresh(&member.note).await;
+    let summary = taken?;
     info!(
         cluster = member.cluster,
         id = summary.id,

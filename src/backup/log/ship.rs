@@ -44,6 +44,14 @@ pub struct Source {
 }
 
 impl Source {
+    /// Opens a segment for reading; `None` if there is no such file. It blocks.
+    pub(super) fn open(&self, segment: Segment) -> io::Result<Option<File>> {
+        match File::open(self.wal.join(segment.file_name(self.segment_bytes))) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            opened => opened.map(Some),
+        }
+    }
+
     pub(super) async fn segments(&self) -> Result<BTreeSet<Segment>, Error> {
         let Self { wal, segment_bytes } = self.clone();
         let found = blocking(move || wal::segments(&wal, segment_bytes)).await?;
@@ -378,11 +386,7 @@ fn read(source: &Source, timeline: Timeline, from: Lsn, to: Lsn) -> io::Result<O
         let offset = at.0 - segment.start(source.segment_bytes).0;
         let here = usize::try_from(source.segment_bytes - offset).unwrap_or(usize::MAX);
         let (part, after) = rest.split_at_mut(here.min(rest.len()));
-        let file = match File::open(source.wal.join(segment.file_name(source.segment_bytes))) {
-            Ok(file) => file,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(error),
-        };
+        let Some(file) = source.open(segment)? else { return Ok(None) };
         match file.read_exact_at(part, offset) {
             Ok(()) if has_pages(part, at) => {}
             Ok(()) => return Ok(None),

@@ -9,7 +9,7 @@ use quorate_postgres::credentials::{Login, Password};
 
 use super::*;
 
-fn member(server: &Postgres) -> Member {
+pub fn member(server: &Postgres) -> Member {
     let root = server.root.path();
     Member {
         name: "a".to_owned(),
@@ -28,7 +28,8 @@ fn member(server: &Postgres) -> Member {
     }
 }
 
-const PLAN: Plan = Plan {
+pub const PLAN: Plan = Plan {
+    intervals: keep::Intervals::new(Duration::from_millis(100)),
     keep: quorate_backup::retention::Counts::NONE,
     every: None,
     window: SOON,
@@ -38,19 +39,16 @@ const PLAN: Plan = Plan {
     threads: 1,
 };
 
-fn site(server: &Postgres, name: &str) -> quorate_backup::Place {
+pub fn site(server: &Postgres, name: &str) -> quorate_backup::Place {
     let address = text(&server.root.path().join(name)).to_owned();
     quorate_backup::Place { address, ..Default::default() }
 }
 
-fn start(server: &Postgres) -> tokio::task::JoinHandle<std::convert::Infallible> {
+fn start(server: &Postgres) -> tokio::task::JoinHandle<()> {
     start_at(server, &["north", "south"].map(|name| site(server, name)))
 }
 
-fn start_at(
-    server: &Postgres,
-    sites: &[quorate_backup::Place],
-) -> tokio::task::JoinHandle<std::convert::Infallible> {
+fn start_at(server: &Postgres, sites: &[quorate_backup::Place]) -> tokio::task::JoinHandle<()> {
     let tries: keep::Try = Arc::new(|_, _| unreachable!("nothing is tried"));
     tokio::spawn(keep::keep(
         member(server),
@@ -58,6 +56,10 @@ fn start_at(
         PLAN,
         tries,
         Arc::new(|_, _| unreachable!("nobody else leads")),
+        keep::Signals {
+            refresh_token: tokio::sync::watch::channel(None).1,
+            stopping: tokio::sync::watch::channel(false).1,
+        },
     ))
 }
 

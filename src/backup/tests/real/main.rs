@@ -4,6 +4,7 @@
 #![allow(clippy::disallowed_methods)]
 
 mod away;
+mod idle;
 mod server;
 #[allow(dead_code, reason = "its other faults are for the tests of stores")]
 #[path = "../stores/server.rs"]

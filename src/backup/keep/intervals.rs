@@ -1,0 +1,48 @@
+//! The intervals that decide how many requests a cluster makes to its repositories.
+
+use std::time::Duration;
+
+use crate::log::IDLE_UPLOAD_INTERVAL;
+
+/// Longest time between two queries of the server's state.
+pub(super) const TICK: Duration = Duration::from_secs(1);
+
+/// How often a member uses the repositories. Only `archive` is an option; tests shorten the others.
+#[derive(Debug, Clone, Copy)]
+pub struct Intervals {
+    /// Between WAL uploads while clients write.
+    pub archive: Duration,
+    /// From the last client write to the one upload that follows it.
+    pub settle: Duration,
+    /// Between WAL uploads while the cluster is idle.
+    pub idle: Duration,
+    /// Least time between two checks that the repositories still belong to this control plane.
+    pub ownership: Duration,
+    /// Least time between two checks by a standby of which WAL it may release.
+    pub release: Duration,
+    /// Between the primary's checks for backups and test restores that no member has announced.
+    pub listing: Duration,
+    /// Between surveys while members cannot announce changes, or while another member's work is awaited.
+    pub survey: Duration,
+}
+
+impl Intervals {
+    /// The production intervals, with this time between WAL uploads.
+    pub const fn new(archive: Duration) -> Self {
+        Self {
+            archive,
+            settle: Duration::from_secs(10),
+            idle: IDLE_UPLOAD_INTERVAL,
+            ownership: Duration::from_secs(30),
+            release: Duration::from_secs(10),
+            listing: Duration::from_secs(3600),
+            survey: Duration::from_secs(600),
+        }
+    }
+
+    /// The longest whole fraction of `archive` that is at most [`TICK`].
+    pub(super) fn tick(&self) -> Duration {
+        let ticks = self.archive.as_millis().div_ceil(TICK.as_millis()).max(1);
+        self.archive / u32::try_from(ticks).unwrap_or(u32::MAX)
+    }
+}

@@ -1,0 +1,52 @@
+//! Decides when a member surveys the repositories. A survey costs about ten requests plus one per backup.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// Bounds of the retry interval while something is urgent. It grows because a first backup can take hours.
+const RETRY_MIN: Duration = Duration::from_secs(5);
+const RETRY_MAX: Duration = Duration::from_secs(60);
+/// Longest time without a survey.
+pub(super) const SURVEY_INTERVAL_MAX: Duration = Duration::from_secs(24 * 3600);
+
+/// The schedule of one member's surveys.
+#[derive(Debug, Default)]
+pub(super) struct SurveySchedule {
+    /// Start of the last survey; `None` if one is requested.
+    started: Option<Instant>,
+    /// Since when a poller would have to look often, because it could be this member's turn at any moment.
+    urgent_since: Option<Instant>,
+    /// The next survey if members announce their changes; `None` to retry soon.
+    planned: Option<Instant>,
+}
+
+impl SurveySchedule {
+    /// Makes a survey due now.
+    pub(super) fn request(&mut self) {
+        self.started = None;
+    }
+
+    pub(super) fn mark_started(&mut self) {
+        self.started = Some(Instant::now());
+    }
+
+    /// Plans the next survey from the result of the last one.
+    pub(super) fn plan(&mut self, is_urgent: bool, next: Option<Duration>) {
+        self.urgent_since = is_urgent.then(|| self.urgent_since.unwrap_or_else(Instant::now));
+        self.planned = next.map(|next| Instant::now() + next.min(SURVEY_INTERVAL_MAX));
+    }
+
+    /// `poll_interval` is `None` while members announce their changes.
+    pub(super) fn is_due(&self, poll_interval: Option<Duration>) -> bool {
+        let Some(started) = self.started else { return true };
+        let urgent_for = self.urgent_since.map(|since| since.elapsed());
+        let retry = (urgent_for.unwrap_or_default() / 60).clamp(RETRY_MIN, RETRY_MAX);
+        match (self.planned, poll_interval) {
+            (None, _) => started.elapsed() > retry,
+            (Some(planned), None) => Instant::now() >= planned,
+            (Some(_), Some(_)) if urgent_for.is_some() => started.elapsed() > retry,
+            (Some(_), Some(interval)) => started.elapsed() > interval,
+        }
+    }
+}

@@ -1,0 +1,105 @@
+//! Recognizes WAL that no restore needs yet: the agent's probes and PostgreSQL's periodic records.
+//!
+//! The list of such records is closed. Any other record, and any WAL that cannot be parsed, counts as client activity.
+
+use std::time::Duration;
+
+use quorate_domain::types::{Lsn, Timeline};
+use quorate_postgres::probe;
+
+use super::Source;
+use super::piece::below;
+use super::record::{RM_XLOG, Record, RecordReader, field};
+
+/// An idle primary uploads its WAL this often, so the newest WAL in a repository can be this old with nothing missing.
+pub const IDLE_UPLOAD_INTERVAL: Duration = Duration::from_secs(600);
+
+/// Most WAL that is held back. Probes write about 30 kB in ten minutes.
+const IDLE_BYTES_MAX: u64 = 1 << 20;
+
+const RM_XACT: u8 = 1;
+const RM_STANDBY: u8 = 8;
+const RM_LOGICAL_MESSAGE: u8 = 21;
+const XLOG_CHECKPOINT_ONLINE: u8 = 0x10;
+/// Marks the start of an online checkpoint since PostgreSQL 17. Unused before.
+const XLOG_CHECKPOINT_REDO: u8 = 0xE0;
+const XLOG_RUNNING_XACTS: u8 = 0x10;
+const XLOG_XACT_OPMASK: u8 = 0x70;
+const XLOG_XACT_COMMIT: u8 = 0x00;
+const XLR_BLOCK_ID_DATA_SHORT: u8 = 255;
+/// Size of `xl_logical_message` without its text.
+const MESSAGE_HEADER_BYTES: usize = 24;
+
+/// Follows the WAL written since the last upload, for as long as all of it is idle.
+#[derive(Debug, Clone)]
+pub(crate) struct IdleScanner {
+    uploaded: Lsn,
+    /// End of the idle records; `None` once anything else was found.
+    scanned: Option<Lsn>,
+    /// Earlier transactions may have records before `uploaded`, so their commits can matter.
+    first_xid: u32,
+    /// The probe whose commit has not been seen yet.
+    open_probe: Option<u32>,
+}
+
+impl IdleScanner {
+    /// Starts at `uploaded`. `next_xid` is the server's next transaction ID at a time when that LSN was already flushed.
+    pub(crate) fn new(uploaded: Lsn, next_xid: u32) -> Self {
+        Self { uploaded, scanned: Some(uploaded), first_xid: next_xid, open_probe: None }
+    }
+
+    /// Whether all WAL up to `flushed` is idle. It blocks on file I/O.
+    pub(crate) fn is_idle(&mut self, source: &Source, timeline: Timeline, flushed: Lsn) -> bool {
+        // Standbys poll the repository while it lacks a completed segment.
+        let is_small = flushed.0.saturating_sub(self.uploaded.0) <= IDLE_BYTES_MAX
+            && below(flushed, source.segment_bytes) <= self.uploaded;
+        let from = self.scanned.filter(|_| is_small);
+        self.scanned = from.and_then(|from| self.scan(source, timeline, from, flushed));
+        self.scanned.is_some()
+    }
+
+    fn scan(&mut self, source: &Source, timeline: Timeline, from: Lsn, to: Lsn) -> Option<Lsn> {
+        if from == to {
+            return Some(to);
+        }
+        let mut reader = RecordReader::at_page_of(source, timeline, from)?;
+        while reader.position() < from {
+            reader.read()?;
+        }
+        // The background WAL writer flushes whole pages, so either end can lie inside a record.
+        if reader.position() != from {
+            return None;
+        }
+        while reader.position() < to {
+            if !self.accepts(&reader.read()?) {
+                return None;
+            }
+        }
+        (reader.position() == to).then_some(to)
+    }
+
+    fn accepts(&mut self, record: &Record) -> bool {
+        match (record.resource_manager, record.info) {
+            (RM_XLOG, XLOG_CHECKPOINT_ONLINE | XLOG_CHECKPOINT_REDO)
+            | (RM_STANDBY, XLOG_RUNNING_XACTS) => true,
+            (RM_LOGICAL_MESSAGE, 0) if is_probe(&record.body_prefix) => {
+                self.open_probe = Some(record.xid);
+                record.xid.wrapping_sub(self.first_xid).cast_signed() >= 0
+            }
+            (RM_XACT, info) if info & XLOG_XACT_OPMASK == XLOG_XACT_COMMIT => {
+                self.open_probe.take() == Some(record.xid)
+            }
+            _ => false,
+        }
+    }
+}
+
+/// Whether the body of a logical message record is exactly the one that [`probe::write`] emits.
+fn is_probe(body: &[u8]) -> bool {
+    let text = [probe::PREFIX.as_bytes(), b"\0", probe::MESSAGE.as_bytes()].concat();
+    let [XLR_BLOCK_ID_DATA_SHORT, length, message @ ..] = body else { return false };
+    let prefix_size = field(message, 8).map(u64::from_ne_bytes);
+    usize::from(*length) == MESSAGE_HEADER_BYTES + text.len()
+        && prefix_size == Some(probe::PREFIX.len() as u64 + 1)
+        && message.get(MESSAGE_HEADER_BYTES..) == Some(&text[..])
+}

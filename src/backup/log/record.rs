@@ -1,0 +1,182 @@
+//! Reads WAL records from `pg_wal`, as laid out in PostgreSQL's `xlog_internal.h` and `xlogrecord.h`.
+//!
+//! The page and record headers are the same in all supported versions. Reading stops at anything unexpected, so callers
+//! see only complete records with a correct CRC.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt as _;
+
+use quorate_domain::types::{Lsn, Timeline};
+use quorate_postgres::wal::Segment;
+
+use super::Source;
+use super::piece::below;
+
+/// `XLOG_BLCKSZ`.
+const PAGE_BYTES: u64 = 8192;
+const SHORT_PAGE_HEADER_BYTES: u64 = 24;
+const LONG_PAGE_HEADER_BYTES: u64 = 40;
+const XLP_FIRST_IS_CONTRECORD: u16 = 0x0001;
+const RECORD_HEADER_BYTES: usize = 24;
+/// Offset of `xl_crc`. The CRC covers the body, then the header up to here.
+const CRC_OFFSET: usize = 20;
+const ALIGNMENT: u64 = 8;
+/// Bytes of a record's body that are kept: enough to recognize a probe.
+const BODY_PREFIX_BYTES: usize = 64;
+/// Most WAL that [`durable_end`] reads in one call.
+const TAIL_BYTES_MAX: u64 = 256 << 20;
+
+pub(super) const RM_XLOG: u8 = 0;
+const XLOG_SWITCH: u8 = 0x40;
+
+/// One WAL record.
+#[derive(Debug)]
+pub(super) struct Record {
+    pub(super) xid: u32,
+    pub(super) resource_manager: u8,
+    /// The resource manager's bits of `xl_info`.
+    pub(super) info: u8,
+    /// The first bytes after the header.
+    pub(super) body_prefix: Vec<u8>,
+}
+
+impl Record {
+    fn is_switch(&self) -> bool {
+        (self.resource_manager, self.info) == (RM_XLOG, XLOG_SWITCH)
+    }
+}
+
+/// Iterates over the records of one timeline. It blocks on file I/O.
+pub(super) struct RecordReader<'a> {
+    source: &'a Source,
+    timeline: Timeline,
+    file: Option<(Segment, File)>,
+    /// The page that contains `position`, unless that is at a page boundary.
+    page: Vec<u8>,
+    position: u64,
+    /// Start of the last record read, which the next one must point to.
+    previous: Option<u64>,
+}
+
+/// The `N` bytes at `offset`.
+pub(super) fn field<const N: usize>(bytes: &[u8], offset: usize) -> Option<[u8; N]> {
+    bytes.get(offset..)?.first_chunk().copied()
+}
+
+impl<'a> RecordReader<'a> {
+    /// Starts at the first record that begins on the page of `lsn` or later.
+    pub(super) fn at_page_of(source: &'a Source, timeline: Timeline, lsn: Lsn) -> Option<Self> {
+        let (page, start) = (vec![0; PAGE_BYTES as usize], below(lsn, PAGE_BYTES).0);
+        let mut reader =
+            Self { source, timeline, file: None, page, position: start, previous: None };
+        match reader.load_page()? {
+            0 => reader.position = start,
+            continued => {
+                reader.consume(continued, Some(0), |_| {})?;
+                reader.position = reader.position.next_multiple_of(ALIGNMENT);
+            }
+        }
+        Some(reader)
+    }
+
+    /// End of the last record read.
+    pub(super) fn position(&self) -> Lsn {
+        Lsn(self.position)
+    }
+
+    /// Loads the page that begins at `position` and skips its header. Returns the remaining length of the record that
+    /// continues on it, or 0.
+    fn load_page(&mut self) -> Option<usize> {
+        let segment_bytes = self.source.segment_bytes;
+        let segment = Segment::of(self.timeline, Lsn(self.position), segment_bytes);
+        if self.file.as_ref().is_none_or(|(open, _)| *open != segment) {
+            self.file = Some((segment, self.source.open(segment).ok()??));
+        }
+        let offset = self.position % segment_bytes;
+        self.file.as_ref()?.1.read_exact_at(&mut self.page, offset).ok()?;
+        // A recycled segment still has the pages of an earlier one.
+        if u64::from_ne_bytes(field(&self.page, 8)?) != self.position {
+            return None;
+        }
+        self.position += if offset == 0 { LONG_PAGE_HEADER_BYTES } else { SHORT_PAGE_HEADER_BYTES };
+        match u16::from_ne_bytes(field(&self.page, 2)?) & XLP_FIRST_IS_CONTRECORD {
+            0 => Some(0),
+            _ => usize::try_from(u32::from_ne_bytes(field(&self.page, 16)?)).ok(),
+        }
+    }
+
+    /// Passes the next `length` bytes of a record to `sink`. `following` is the length of the record after those bytes,
+    /// if known; page headers must agree with it.
+    fn consume(
+        &mut self,
+        mut length: usize,
+        following: Option<usize>,
+        mut sink: impl FnMut(&[u8]),
+    ) -> Option<()> {
+        while length > 0 {
+            if self.position.is_multiple_of(PAGE_BYTES) {
+                let continued = self.load_page()?;
+                if continued == 0 || following.is_some_and(|rest| continued != length + rest) {
+                    return None;
+                }
+            }
+            let rest = self.page.get(usize::try_from(self.position % PAGE_BYTES).ok()?..)?;
+            let part = &rest[..length.min(rest.len())];
+            sink(part);
+            length -= part.len();
+            self.position += part.len() as u64;
+        }
+        Some(())
+    }
+
+    /// The next record; `None` at the end of valid WAL, after which the reader must not be used.
+    pub(super) fn read(&mut self) -> Option<Record> {
+        if self.position.is_multiple_of(PAGE_BYTES) && self.load_page()? != 0 {
+            return None;
+        }
+        let (start, mut header) = (self.position, Vec::with_capacity(RECORD_HEADER_BYTES));
+        self.consume(RECORD_HEADER_BYTES, None, |part| header.extend_from_slice(part))?;
+        let length = usize::try_from(u32::from_ne_bytes(field(&header, 0)?)).ok()?;
+        let previous = u64::from_ne_bytes(field(&header, 8)?);
+        if self.previous.is_some_and(|expected| expected != previous) {
+            return None;
+        }
+        let (mut crc, mut body_prefix) = (0, Vec::new());
+        self.consume(length.checked_sub(RECORD_HEADER_BYTES)?, Some(0), |part| {
+            crc = crc32c::crc32c_append(crc, part);
+            body_prefix.extend(part.iter().take(BODY_PREFIX_BYTES - body_prefix.len()));
+        })?;
+        let expected = u32::from_ne_bytes(field(&header, CRC_OFFSET)?);
+        if crc32c::crc32c_append(crc, &header[..CRC_OFFSET]) != expected {
+            return None;
+        }
+        let xid = u32::from_ne_bytes(field(&header, 4)?);
+        let record =
+            Record { xid, resource_manager: header[17], info: header[16] & 0xF0, body_prefix };
+        let boundary = if record.is_switch() { self.source.segment_bytes } else { ALIGNMENT };
+        (self.position, self.previous) = (self.position.next_multiple_of(boundary), Some(start));
+        Some(record)
+    }
+}
+
+/// End of the valid WAL after `flushed`, for a server that can no longer be asked. It blocks on file I/O.
+///
+/// The result is final: the last segment is synced here, and PostgreSQL synced the earlier ones when it completed them, so
+/// crash recovery would replay the same records.
+pub(crate) fn durable_end(source: &Source, timeline: Timeline, flushed: Lsn) -> Option<Lsn> {
+    let mut reader = RecordReader::at_page_of(source, timeline, flushed)?;
+    let mut end = flushed;
+    while end.0 - flushed.0 < TAIL_BYTES_MAX
+        && let Some(record) = reader.read()
+    {
+        // The padding after a switch is known to be written only once a record follows.
+        if !record.is_switch() {
+            end = end.max(reader.position());
+        }
+    }
+    if end > flushed {
+        let last = Segment::of(timeline, Lsn(end.0 - 1), source.segment_bytes);
+        source.open(last).ok()??.sync_data().ok()?;
+    }
+    Some(end)
+}

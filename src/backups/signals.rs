@@ -1,0 +1,91 @@
+//! Connects the backup loops to the control plane's refresh token and to the end of the process.
+
+use std::time::Duration;
+
+use quorate_backup::keep::Signals;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+use tracing::warn;
+
+use crate::client::Client;
+
+const STATUS_INTERVAL: Duration = Duration::from_secs(2);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
+/// A token stays valid this long without an answer, so that an election does not start polling of the repositories.
+const TOKEN_LIFETIME: Duration = Duration::from_secs(30);
+const PARENT_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Longest wait for the last WAL to be archived before the process exits.
+pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The backup loops of this node's members.
+#[derive(Default)]
+pub(super) struct Keepers {
+    pub(super) tasks: JoinSet<()>,
+    stopping: watch::Sender<bool>,
+}
+
+impl Keepers {
+    /// The signals for a member of `cluster`.
+    pub(super) fn signals(&self, cluster: &str, endpoints: Vec<String>) -> Signals {
+        let (token, refresh_token) = watch::channel(None);
+        tokio::spawn(relay_token(cluster.to_owned(), endpoints, token));
+        Signals { refresh_token, stopping: self.stopping.subscribe() }
+    }
+
+    /// Runs until the daemon exits or asks this process to, then lets the primaries archive their last WAL.
+    pub(super) async fn run(self) {
+        let parent = nix::unistd::getppid();
+        let orphaned = async {
+            while nix::unistd::getppid() == parent {
+                sleep(PARENT_POLL_INTERVAL).await;
+            }
+        };
+        let is_signaled = tokio::select! {
+            () = orphaned => false,
+            () = received(SignalKind::interrupt()) => true,
+            () = received(SignalKind::terminate()) => true,
+        };
+        self.stopping.send_replace(true);
+        let mut tasks = self.tasks;
+        let drained = async { while tasks.join_next().await.is_some() {} };
+        if timeout(DRAIN_TIMEOUT, drained).await.is_err() {
+            warn!("the last WAL was not archived in time; the next primary will archive it");
+        }
+        if is_signaled {
+            // Dropping the runtime would wait for the threads of a backup or a restore.
+            std::process::exit(0);
+        }
+    }
+}
+
+async fn received(kind: SignalKind) {
+    match signal(kind) {
+        Ok(mut signal) => signal.recv().await.unwrap_or_default(),
+        Err(_) => std::future::pending().await,
+    }
+}
+
+async fn relay_token(cluster: String, endpoints: Vec<String>, token: watch::Sender<Option<u64>>) {
+    let mut client = match Client::new(&endpoints, STATUS_TIMEOUT) {
+        Ok(client) => client,
+        Err(error) => return warn!(%error, "no control plane client; polling the repositories"),
+    };
+    let mut answered = Instant::now();
+    loop {
+        let status = client.status(&cluster).await.ok();
+        // A new leader knows nothing of backups until members have reported.
+        match status.and_then(|status| status.clusters.into_iter().next()?.backups) {
+            Some(backups) => {
+                answered = Instant::now();
+                token.send_replace(backups.refresh_token);
+            }
+            None if answered.elapsed() > TOKEN_LIFETIME => {
+                token.send_replace(None);
+            }
+            None => {}
+        }
+        sleep(STATUS_INTERVAL).await;
+    }
+}
