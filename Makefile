@@ -25,10 +25,10 @@ QUICK_MUTANTS := names-after-promotion walsenders-not-refreshed grant-is-lease f
 SCRIPTS := $(wildcard scripts/*.sh) $(wildcard packaging/*.sh) $(wildcard packaging/debian/*) \
 	$(wildcard tests/*/*.sh) .ci/run
 
-.PHONY: help setup native build release demo demo-stop clean-demo test test-simulated test-majors test-upgrade verify fix bench compare chaos differential marathon storm model sim mutants teeth fuzz install deb
+.PHONY: help setup native build release demo demo-stop clean-demo test test-simulated test-majors test-s3 test-upgrade verify fix bench compare chaos differential marathon storm model sim mutants teeth fuzz install deb
 
 help: ## list the targets
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
+	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' $(firstword $(MAKEFILE_LIST))
 
 setup: ## install what is missing for everything below: Debian packages, cargo-nextest
 	scripts/setup.sh
@@ -92,6 +92,11 @@ test-simulated: ## the part of `make test` that runs model checker and simulator
 
 test-majors: setup native ## run the tests that start servers against other major versions: MAJORS="14 18"
 	scripts/test-majors.sh $(MAJORS)
+
+# The same packages as `make test`, so that nothing is compiled again.
+test-s3: native ## run the backup path against a real S3 server: MinIO, which is fetched if necessary
+	minio=$$(scripts/get-minio.sh) && MINIO_BIN=$$minio cargo nextest run --locked --profile $(NEXTEST_PROFILE) \
+		$(OTHERS) --run-ignored only --no-tests fail -E 'test(/(^|::)minio::/)'
 
 test-upgrade: setup native ## build the released version, and upgrade its cluster node by node under load
 	scripts/upgrade-test.sh

@@ -4,7 +4,7 @@ groups:
   - name: quorate
     rules:
       - alert: QuorateNoPrimary
-        expr: max by (scope) (patroni_primary) == 0
+        expr: max by (scope) (patroni_primary unless patroni_standby_leader == 1) == 0
         for: 1m
         labels: { severity: critical }
         annotations:

@@ -5,6 +5,7 @@
 
 mod away;
 mod idle;
+mod minio;
 mod server;
 #[allow(dead_code, reason = "its other faults are for the tests of stores")]
 #[path = "../stores/server.rs"]

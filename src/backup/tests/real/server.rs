@@ -1,7 +1,7 @@
 //! PostgreSQL as it is, with its log archived into a directory.
 
 #[path = "../../../../tests/it/support/port.rs"]
-mod port;
+pub mod port;
 
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt as _;

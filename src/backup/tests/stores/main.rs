@@ -6,6 +6,12 @@
 mod port;
 mod server;
 
+mod buckets;
+mod credentials;
+mod network;
+mod read_back;
+mod shares;
+
 use std::io::{BufRead as _, BufReader};
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -13,7 +19,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_backup::{Error, Owner, Place, Seal, Sites};
-use server::{Fault, Server};
+use server::{Answer, Fault, Request, Server, refused};
 
 const SECRET: &str = "the/secret+of=tests";
 
@@ -50,6 +56,27 @@ fn open(places: &[Place], write_sites: usize) -> Sites {
 
 fn one() -> Bytes {
     Bytes::from_static(b"one")
+}
+
+/// The error of a write to this repository.
+async fn write_error(place: Place) -> String {
+    open(&[place], 1).create("wal/1", one()).await.unwrap_err().to_string()
+}
+
+#[track_caller]
+fn assert_contains(text: &str, part: &str) {
+    assert!(text.contains(part), "{part:?} is not in {text:?}");
+}
+
+impl Server {
+    fn intercept(&self, intercept: impl FnMut(&Request) -> Option<Answer> + Send + 'static) {
+        self.state().intercept = Some(Box::new(intercept));
+    }
+
+    /// The number of requests whose method and path start like this.
+    fn count(&self, start: &str) -> usize {
+        self.state().asked.iter().filter(|request| request.starts_with(start)).count()
+    }
 }
 
 /// All that sites do, at one store.

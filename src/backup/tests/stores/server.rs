@@ -3,8 +3,8 @@
 //! It checks signatures and dates as the real ones do. All it has is in memory.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{BufRead as _, BufReader, Read as _, Write as _};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::io::{BufRead as _, BufReader, Read, Write};
+use std::net::{SocketAddr, TcpListener};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -44,7 +44,14 @@ pub struct State {
     pub page: usize,
     /// Method and path of each request.
     pub asked: Vec<String>,
+    /// Answers a request in place of the store, before its signature is checked.
+    pub intercept: Option<Intercept>,
+    /// Changes the store's answers.
+    pub rewrite: Option<Rewrite>,
 }
+
+type Intercept = Box<dyn FnMut(&Request) -> Option<Answer> + Send>;
+type Rewrite = Box<dyn FnMut(&Request, &mut Answer) + Send>;
 
 /// A store on a port of this machine. It ends with the process.
 #[derive(Clone)]
@@ -53,26 +60,26 @@ pub struct Server {
     state: Arc<Mutex<State>>,
 }
 
-struct Request {
-    method: String,
+pub struct Request {
+    pub method: String,
     /// As it was sent, for the signature.
-    target: String,
-    /// As it is meant.
-    path: String,
-    query: Vec<(String, String)>,
-    headers: BTreeMap<String, String>,
-    body: Vec<u8>,
+    pub target: String,
+    /// Decoded, and with the bucket also in virtual-hosted style.
+    pub path: String,
+    pub query: Vec<(String, String)>,
+    pub headers: BTreeMap<String, String>,
+    pub body: Vec<u8>,
 }
 
 #[derive(Default)]
-struct Answer {
-    status: u16,
-    body: Vec<u8>,
-    /// Which bytes of how many these are.
-    range: String,
+pub struct Answer {
+    pub status: u16,
+    pub body: Vec<u8>,
+    /// Additional header lines, each with its CRLF.
+    pub headers: String,
 }
 
-fn refused(status: u16, code: &str, more: &str) -> Answer {
+pub fn refused(status: u16, code: &str, more: &str) -> Answer {
     let body = format!(
         "<?xml version=\"1.0\"?><Error><Code>{code}</Code><Message>as ordered</Message>{more}</Error>"
     );
@@ -90,7 +97,7 @@ impl Server {
         std::thread::spawn(move || {
             for connection in listener.incoming().flatten() {
                 let server = shared.clone();
-                std::thread::spawn(move || server.talk(&connection));
+                std::thread::spawn(move || server.serve(connection));
             }
         });
         server
@@ -100,7 +107,8 @@ impl Server {
         self.state.lock().unwrap()
     }
 
-    fn talk(&self, connection: &TcpStream) {
+    /// Answers the requests of one connection.
+    pub fn serve(&self, connection: impl Read + Write) {
         let mut reader = BufReader::new(connection);
         while let Some(request) = read(&mut reader) {
             let (fault, answer) = {
@@ -116,7 +124,7 @@ impl Server {
                 let answer = match fault {
                     Some(Fault::Down) => return,
                     Some(Fault::Status(status, code)) => refused(status, code, ""),
-                    _ => state.answer(&request),
+                    _ => state.customized_answer(&request),
                 };
                 (fault, answer)
             };
@@ -130,9 +138,9 @@ impl Server {
                  Last-Modified: Thu, 01 Jan 2026 00:00:00 GMT\r\nx-goog-generation: 1\r\n{}\r\n",
                 answer.status,
                 answer.body.len(),
-                answer.range,
+                answer.headers,
             );
-            let mut connection = connection;
+            let connection = reader.get_mut();
             if connection.write_all(&[head.as_bytes(), &answer.body].concat()).is_err() {
                 return;
             }
@@ -140,7 +148,7 @@ impl Server {
     }
 }
 
-fn read(reader: &mut BufReader<&TcpStream>) -> Option<Request> {
+fn read(reader: &mut BufReader<impl Read + Write>) -> Option<Request> {
     let mut line = || {
         let mut line = String::new();
         let length = reader.read_line(&mut line).ok()?;
@@ -149,16 +157,22 @@ fn read(reader: &mut BufReader<&TcpStream>) -> Option<Request> {
     let first = line()?;
     let mut parts = first.split(' ');
     let (method, target) = (parts.next()?.to_owned(), parts.next()?);
+    // A proxy passes on the absolute form.
+    let target =
+        target.strip_prefix("http://").map_or(Some(target), |url| url.get(url.find('/')?..))?;
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
     let pairs = query.split('&').filter(|pair| !pair.is_empty());
     let pair = |pair: &str| pair.split_once('=').map(|(k, v)| (k.to_owned(), v.to_owned()));
     let query = pairs.map(|text| pair(text).unwrap_or((text.to_owned(), String::new()))).collect();
     let (target, mut headers) = (path.to_owned(), BTreeMap::new());
-    let path = target.replace("%2F", "/").replace("%2D", "-").replace("%2E", ".");
+    let mut path = target.replace("%2F", "/").replace("%2D", "-").replace("%2E", ".");
     loop {
         let line = line()?;
         let Some((name, value)) = line.split_once(':') else { break };
         headers.insert(name.to_ascii_lowercase(), value.trim().to_owned());
+    }
+    if let Some((bucket, _)) = headers.get("host").and_then(|host| host.split_once(".localhost")) {
+        path = format!("/{bucket}{}", path.trim_end_matches('/'));
     }
     let length = headers.get("content-length").map_or(0, |length| length.parse().unwrap());
     if headers.contains_key("expect") {
@@ -230,6 +244,15 @@ impl State {
         (signed != part("Signature=")).then(|| refused(403, "SignatureDoesNotMatch", ""))
     }
 
+    fn customized_answer(&mut self, request: &Request) -> Answer {
+        let intercepted = self.intercept.as_mut().and_then(|intercept| intercept(request));
+        let mut answer = intercepted.unwrap_or_else(|| self.answer(request));
+        if let Some(rewrite) = &mut self.rewrite {
+            rewrite(request, &mut answer);
+        }
+        answer
+    }
+
     fn answer(&mut self, request: &Request) -> Answer {
         if let Some(refusal) = self.refuses(request) {
             return refusal;
@@ -274,8 +297,8 @@ impl State {
                     match content.get(from..content.len().min(to + 1)) {
                         Some(part) if !part.is_empty() => {
                             let (last, all) = (from + part.len() - 1, content.len());
-                            let range = format!("Content-Range: bytes {from}-{last}/{all}\r\n");
-                            Answer { status: 206, body: part.to_vec(), range }
+                            let headers = format!("Content-Range: bytes {from}-{last}/{all}\r\n");
+                            Answer { status: 206, body: part.to_vec(), headers }
                         }
                         _ => refused(416, "InvalidRange", ""),
                     }

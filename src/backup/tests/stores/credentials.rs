@@ -1,0 +1,152 @@
+//! Temporary credentials, from mocks on loopback.
+
+use std::sync::{Arc, Mutex};
+
+use super::*;
+
+const LATER: &str = "2999-01-01T00:00:00Z";
+const EXPIRED: &str = "2001-01-01T00:00:00Z";
+
+/// A store that accepts one session token, a mock that issues credentials, and a file with the token for that mock.
+struct Setup {
+    store: Server,
+    issuer: Server,
+    /// The valid session token, and the expiration time that the issuer reports.
+    session: Arc<Mutex<(&'static str, &'static str)>>,
+    dir: tempfile::TempDir,
+}
+
+impl Setup {
+    /// `issue` gets a request, the session token and its expiration, and returns the body of the response.
+    fn new(issue: fn(&Request, &str, &str) -> Option<String>) -> Self {
+        let (store, issuer) = (Server::start(SECRET), Server::start(""));
+        let session = Arc::new(Mutex::new(("first", LATER)));
+        let (valid, issued) = (session.clone(), session.clone());
+        store.intercept(move |request| {
+            let token = request.headers.get("x-amz-security-token").map(String::as_str);
+            (token != Some(valid.lock().unwrap().0)).then(|| refused(400, "ExpiredToken", ""))
+        });
+        issuer.intercept(move |request| {
+            let (token, expiration) = *issued.lock().unwrap();
+            Some(match issue(request, token, expiration) {
+                Some(body) => Answer { status: 200, body: body.into(), ..Answer::default() },
+                None => refused(403, "AccessDenied", &String::from_utf8_lossy(&request.body)),
+            })
+        });
+        let setup = Self { store, issuer, session, dir: tempfile::tempdir().unwrap() };
+        setup.write_token("pod+token\n");
+        setup
+    }
+
+    fn write_token(&self, token: &str) {
+        std::fs::write(self.dir.path().join("token"), token).unwrap();
+    }
+
+    /// The only way in which tests set `credentials`. It always sets `credentials_endpoint`, which takes precedence
+    /// over the environment and over the default addresses.
+    fn place(&self, credentials: &str) -> Place {
+        Place {
+            account: None,
+            secret: None,
+            credentials: Some(credentials.to_owned()),
+            credentials_endpoint: Some(format!("http://{}/", self.issuer.address)),
+            role_arn: (credentials == "web_identity").then(|| "arn:aws:iam::1:role/r".to_owned()),
+            token_file: (credentials != "instance").then(|| self.dir.path().join("token")),
+            ..s3(&self.store, "s3://bucket")
+        }
+    }
+
+    /// Checks that credentials are used, cached, and replaced when the store refuses them or they expire.
+    async fn check(&self, credentials: &str, requests_per_fetch: usize) {
+        use_store(self.place(credentials)).await;
+        assert_eq!(self.issuer.count(""), requests_per_fetch);
+        let sites = open(&[self.place(credentials)], 1);
+        sites.create("a", one()).await.unwrap();
+        *self.session.lock().unwrap() = ("second", EXPIRED);
+        sites.create("b", one()).await.unwrap();
+        *self.session.lock().unwrap() = ("third", LATER);
+        sites.create("c", one()).await.unwrap();
+        assert_eq!(self.store.count("PUT /bucket/c"), 1, "expired credentials were sent");
+    }
+}
+
+fn json(token: &str, expiration: &str) -> String {
+    let credentials = serde_json::json!({
+        "AccessKeyId": "tester", "SecretAccessKey": SECRET, "Token": token, "Expiration": expiration,
+    });
+    credentials.to_string()
+}
+
+#[tokio::test]
+async fn a_web_identity_is_exchanged_at_sts() {
+    let setup = Setup::new(|request, token, expiration| {
+        let form = String::from_utf8_lossy(&request.body);
+        let required = [
+            "Action=AssumeRoleWithWebIdentity",
+            "RoleArn=arn%3Aaws%3Aiam%3A%3A1%3Arole%2Fr",
+            "WebIdentityToken=pod%2Btoken",
+        ];
+        required.iter().all(|pair| form.split('&').any(|sent| sent == *pair)).then(|| {
+            format!(
+                "<AssumeRoleWithWebIdentityResponse><AssumeRoleWithWebIdentityResult><Credentials>\
+                 <SessionToken>{token}</SessionToken><SecretAccessKey>{SECRET}</SecretAccessKey>\
+                 <Expiration>{expiration}</Expiration><AccessKeyId>tester</AccessKeyId>\
+                 </Credentials></AssumeRoleWithWebIdentityResult></AssumeRoleWithWebIdentityResponse>"
+            )
+        })
+    });
+    setup.check("web_identity", 1).await;
+
+    let proxy = network::Proxy::start(setup.issuer.address, None);
+    let proxied = Place { proxy: Some(proxy.url()), ..setup.place("web_identity") };
+    setup.write_token("revoked");
+    let error = write_error(proxied).await;
+    assert_contains(&error, "could not get web identity credentials from http://127.0.0.1");
+    assert_contains(&error, "AccessDenied");
+    assert!(!error.contains("revoked"), "{error}");
+    assert_contains(&proxy.requests()[0], "POST http://127.0.0.1");
+
+    // This must not pass for a missing permission to delete.
+    let sites = open(&[setup.place("web_identity")], 1);
+    sites.remove(&["a".to_owned()]).await.unwrap_err();
+    std::fs::remove_file(setup.dir.path().join("token")).unwrap();
+    assert_contains(&write_error(setup.place("web_identity")).await, "could not read token file");
+}
+
+#[tokio::test]
+async fn a_container_endpoint_is_asked_directly() {
+    let setup = Setup::new(|request, token, expiration| {
+        (request.headers.get("authorization")? == "pod+token").then(|| json(token, expiration))
+    });
+    setup.check("container", 1).await;
+
+    // This proxy leads only to the store.
+    let proxy = network::Proxy::start(setup.store.address, None);
+    let proxied = Place { proxy: Some(proxy.url()), ..setup.place("container") };
+    open(&[proxied], 1).create("d", one()).await.unwrap();
+
+    // A 404 of the endpoint says nothing about the object.
+    setup.issuer.intercept(|_| Some(refused(404, "NoSuchKey", "")));
+    let error = open(&[setup.place("container")], 1).read("a").await.unwrap_err();
+    assert_contains(&error.to_string(), "could not get container credentials");
+    setup.issuer.intercept(|_| {
+        Some(Answer { status: 200, body: json("a\nb", LATER).into(), ..Answer::default() })
+    });
+    assert_contains(&write_error(setup.place("container")).await, "contains no credentials");
+}
+
+#[tokio::test]
+async fn instance_metadata_is_asked_with_a_session() {
+    let setup = Setup::new(|request, token, expiration| {
+        if (&*request.method, &*request.path) == ("PUT", "/latest/api/token") {
+            let has_ttl = request.headers.contains_key("x-aws-ec2-metadata-token-ttl-seconds");
+            return has_ttl.then(|| "imds".to_owned());
+        }
+        request.headers.get("x-aws-ec2-metadata-token").filter(|token| *token == "imds")?;
+        match request.path.strip_prefix("/latest/meta-data/iam/security-credentials/")? {
+            "" => Some("role".to_owned()),
+            role => (role == "role").then(|| json(token, expiration)),
+        }
+    });
+    setup.check("instance", 3).await;
+}
