@@ -2,6 +2,7 @@
 //! has every row that was acknowledged.
 
 mod back;
+mod standalone;
 mod store;
 mod tool;
 

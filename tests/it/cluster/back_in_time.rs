@@ -10,7 +10,7 @@ async fn restore(cluster: &Cluster, member: &str, aim: &[&str]) -> Hactl {
     // What was written a moment ago is on its way to the site.
     until("the moment can be reached", HEAL, || async {
         let looked = cluster.hactl(&[&command[..], &["--dry-run"]].concat()).await;
-        (looked.code == 0).then_some(())
+        (looked.code == 0).then(|| assert!(looked.stdout.contains("Unlogged"), "{looked:?}"))
     })
     .await;
     let back = cluster.hactl(&[&command[..], &["--yes"]].concat()).await;

@@ -11,7 +11,7 @@ use super::journal::Outcome;
 use super::{HEAL, config, hactl_bin, postgres_program, until};
 
 /// Row count and content hash of every user table, on one line. The agent's own table changes at any time.
-const CHECKSUMS: &str = "SELECT string_agg(name || '=' || (xpath('//sum/text()', query_to_xml(format(\
+pub const CHECKSUMS: &str = "SELECT string_agg(name || '=' || (xpath('//sum/text()', query_to_xml(format(\
     'SELECT count(*) || %L || coalesce(sum(hashtextextended(t::text, 0)), 0) AS sum FROM %s t', ':', name), \
     false, true, '')))[1], ' ' ORDER BY name) \
     FROM (SELECT format('%I.%I', schemaname, tablename) AS name FROM pg_tables \

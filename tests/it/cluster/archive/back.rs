@@ -7,7 +7,7 @@ use super::store::Store;
 use crate::support::{Cluster, HEAL, Mode, Node, Options, restored, until};
 
 /// The commands of a section, block by block, each with its first line: where they are to be run.
-fn blocks<'a>(manual: &'a str, heading: &str) -> Vec<(&'a str, Vec<&'a str>)> {
+pub(super) fn blocks<'a>(manual: &'a str, heading: &str) -> Vec<(&'a str, Vec<&'a str>)> {
     let section = manual.split(heading).nth(1).expect("the section");
     let mut blocks = Vec::new();
     let mut block: Option<Vec<&str>> = None;
@@ -15,7 +15,7 @@ fn blocks<'a>(manual: &'a str, heading: &str) -> Vec<(&'a str, Vec<&'a str>)> {
     {
         // Those in a list are indented.
         let line = line.strip_prefix("   ").unwrap_or(line);
-        match (line.trim_start_matches("6. ").trim_start_matches("5. "), &mut block) {
+        match (line, &mut block) {
             ("```sh", None) => block = Some(Vec::new()),
             ("```", Some(lines)) => {
                 let place = lines.remove(0).trim_start_matches("# ");
@@ -93,8 +93,8 @@ async fn hactl(cluster: &Cluster, line: &str) {
     }
 }
 
-fn manual() -> String {
-    let manual = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/backup-tools.md");
+pub(super) fn manual(page: &str) -> String {
+    let manual = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs").join(page);
     std::fs::read_to_string(manual).expect("the manual")
 }
 
@@ -166,11 +166,12 @@ async fn the_whole_cluster_is_taken_back_by_the_words_of_the_manual() {
     let conn = cluster.superuser(cluster.primary().await.index).await;
     conn.must("CREATE TABLE goods AS SELECT generate_series(1, 1000) AS id").await;
     let time = conn.must("SELECT clock_timestamp()").await;
+    let sums = restored::checksums(&conn).await;
     conn.must("DELETE FROM goods WHERE id > 10").await;
     drop(conn);
     store.archive_all(cluster).await;
 
-    let manual = manual();
+    let manual = manual("backup-tools.md");
     let restore = blocks(&manual, "### Restore to a point in time");
     let back = blocks(&manual, "### Take the whole cluster back from your archive");
     assert_eq!((restore.len(), back.len()), (1, 6), "the manual has other steps");
@@ -180,7 +181,7 @@ async fn the_whole_cluster_is_taken_back_by_the_words_of_the_manual() {
     assert_eq!(status.primary().as_deref(), Some("a"));
     for node in &cluster.nodes {
         let conn = cluster.superuser(node.index).await;
-        assert_eq!(conn.must("SELECT count(*) FROM goods").await, "1000", "{}", node.name);
+        assert_eq!(restored::checksums(&conn).await, sums, "{}", node.name);
     }
 }
 
@@ -189,30 +190,50 @@ async fn a_cluster_is_made_anew_from_its_backups_by_the_words_of_the_manual() {
     let (store, dir) = (Store::new(), restored::place());
     let backup = restored::section(dir.path(), 0);
     let options = Options { nodes: 2, member: vec![backup.clone()], ..Options::default() };
-    let lost = Cluster::start("a_cluster_that_is_lost", &options).await;
+    let old = Options {
+        member_names: "xy",
+        data_dir: "pgdata",
+        parameters: vec!["work_mem = \"9MB\"".to_owned(), "wal_level = \"logical\"".to_owned()],
+        ..options.clone()
+    };
+    let lost = Cluster::start("a_cluster_that_is_lost", &old).await;
     let writer = lost.writer(Mode::Fresh);
-    let config = lost.primary().await.config();
+    let config = lost.standbys().await[0].config();
     hactl(&lost, &format!("hactl backup now --fast --config {}", config.display())).await;
     let key = store.run().join("key.txt");
     hactl(&lost, &format!("hactl backup key --config {} > {}", config.display(), key.display()))
         .await;
     lost.rows_flow(30).await;
     writer.stop().await;
+    let sums = restored::checksums(&lost.superuser(lost.primary().await.index).await).await;
     restored::is_sent(&lost).await;
     for node in &lost.nodes {
         node.kill_everything().await;
     }
 
-    eprintln!("-- other nodes, with another name and another secret");
+    eprintln!("-- other machines, with other names, other paths and another secret");
     let new = Cluster::prepare(
         "a_cluster_that_is_made_anew",
-        &Options { control_plane: "new", ..options },
+        &Options { control_plane: "new", isolated: true, ..options },
     );
-    let manual = manual();
+    let manual = manual("restore.md");
     let steps = blocks(&manual, "## After all nodes are lost");
     assert_eq!(steps.len(), 5, "the manual has other steps");
     perform(&new, &store, "", "", &steps[..4]).await;
     new.healed().await;
+    for node in &new.nodes {
+        let conn = new.superuser(node.index).await;
+        assert_eq!(restored::checksums(&conn).await, sums);
+        let ask = "SELECT current_setting('work_mem') || current_setting('wal_level') || \
+                   current_setting('max_logical_replication_workers')";
+        assert_eq!(
+            conn.must(ask).await,
+            "9MBlogical4",
+            "the operator's parameters, and no override"
+        );
+        let certificate = conn.must("SHOW ssl_cert_file").await;
+        assert!(Path::new(&certificate).starts_with(node.member_dir()), "{certificate}");
+    }
     until("it is told what to do", HEAL, || async {
         let status = new.hactl(&["status", "-o", "json"]).await;
         status.stdout.contains("hactl backup resume").then_some(())

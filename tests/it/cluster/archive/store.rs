@@ -5,11 +5,11 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::support::{Cluster, HEAL, Outcome, postgres_program, until, until_seen};
+use crate::support::{Cluster, HEAL, Outcome, postgres_program, restored, until, until_seen};
 
 /// Runs a program of PostgreSQL as its user; what it prints.
 fn postgres(program: &str, arguments: &[&str]) -> Result<String, String> {
-    let mut command = Command::new("setpriv");
+    let mut command = restored::command_elsewhere("setpriv");
     command.args(["--reuid=postgres", "--regid=postgres", "--init-groups"]);
     command
         .arg(postgres_program(program))
@@ -165,6 +165,9 @@ impl Store {
             (ask("SELECT pg_is_in_recovery()").ok()?.trim() == "f").then_some(())
         })
         .await;
+        let sums =
+            restored::checksums(&cluster.superuser(cluster.primary().await.index).await).await;
+        assert_eq!(ask(restored::CHECKSUMS).expect("checksums").trim(), sums);
         let rows = ask("SELECT id FROM q_rows").expect("the rows");
         let rows: BTreeSet<i64> = rows.lines().filter_map(|l| l.parse().ok()).collect();
         let told = cluster.journal.entries().into_iter();
