@@ -10,7 +10,8 @@
 //!   log        the log: sent while it is written, and given back to a recovery
 //!   base       backups of a running server's files
 //!   restore    the way back: a data directory, and how far to replay the log
-//!   trial      restores that were tried, and what follows from them
+//!   export     a backup as a tar file, and WAL as plain segments
+//!   trial       restores that were tried, and what follows from them
 //!   retention  which backups and which log are still needed
 //!   sites      all places as one: written everywhere, read from any, healed from each other
 //!   keys       the key of a place: wrapped for a secret, and readable by people
@@ -23,6 +24,7 @@
 
 pub mod base;
 mod error;
+pub mod export;
 pub mod keep;
 mod keys;
 pub mod log;

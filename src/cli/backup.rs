@@ -3,6 +3,7 @@
 //! It works on the machine where it runs, by the section `[backup]` of a file there, and needs no control plane: that
 //! may be what was lost.
 
+mod export;
 mod key;
 mod list;
 mod retention;
@@ -60,6 +61,10 @@ enum Order {
     Keep(retention::KeepArgs),
     /// Remove a backup, or apply the retention settings once
     Expire(retention::ExpireArgs),
+    /// Write a base backup as a tar file that PostgreSQL restores without Quorate
+    Export(export::ExportArgs),
+    /// Write a range of WAL as plain segment files
+    ExportWal(export::ExportWalArgs),
     /// Print the key that opens the backups, to be kept where no node is
     Key,
     /// Have a cluster that was restored into a new control plane go on with the backups of the lost one
@@ -83,7 +88,7 @@ pub(super) struct File {
 impl Order {
     /// Whether the command accepts `--repository`.
     fn is_read_only(&self) -> bool {
-        matches!(self, Self::List | Self::Verify { .. })
+        matches!(self, Self::List | Self::Verify { .. } | Self::Export(_) | Self::ExportWal(_))
     }
 }
 
@@ -221,6 +226,8 @@ pub(super) async fn run(
         Order::List => list::list(&known, cluster, format).await,
         Order::Now { fast } => now(&known, cluster, *fast, format).await,
         Order::Verify { whole } => verify::verify(&known, cluster, *whole, format).await,
+        Order::Export(args) => export::backup(args, &known, cluster, format).await,
+        Order::ExportWal(args) => export::wal(args, &known, cluster, format).await,
         Order::Retention(system) => retention::show(system, &known, cluster, format).await,
         Order::Keep(args) => retention::keep(args, &known, cluster, format).await,
         Order::Expire(args) => retention::expire(args, &known, cluster, format).await,
@@ -229,7 +236,10 @@ pub(super) async fn run(
     };
     // A failed command can have changed the status too, as a failed test restore does.
     if let Some(node) = &known.node
-        && !matches!(args.command, Order::List | Order::Retention(_))
+        && !matches!(
+            args.command,
+            Order::List | Order::Retention(_) | Order::Export(_) | Order::ExportWal(_)
+        )
     {
         let is_meant = |name: &str| cluster.is_none_or(|wanted| wanted == name);
         for member in node.members.iter().filter(|member| is_meant(member.cluster.as_str())) {

@@ -4,6 +4,7 @@
 #![allow(clippy::disallowed_methods)]
 
 mod away;
+mod export;
 mod idle;
 mod minio;
 mod server;

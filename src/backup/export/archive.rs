@@ -1,0 +1,212 @@
+//! A base backup as a tar file: unpacked, it is a data directory that PostgreSQL starts.
+
+use std::collections::BTreeMap;
+use std::io::{self, Cursor, Read, Write};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use quorate_postgres::standalone::{self, Changes, SUPERUSER};
+use tar::{Builder, EntryType, Header};
+use tokio::runtime::Handle;
+
+use super::files::{self, Parts};
+use super::{Error, Wal, WalRange};
+use crate::base::manifest::{Entry, Kind, Manifest};
+use crate::base::part::PART;
+use crate::base::scan::CONTROL;
+use crate::base::{Progress, Summary};
+use crate::keep::Place;
+
+/// Tablespaces are unpacked here, so that the archive writes to no absolute path.
+const TABLESPACES: &str = "tablespaces";
+/// Larger files are not taken for configuration files.
+const CONFIGURATION_BYTES_MAX: u64 = 16 << 20;
+
+/// Writes a backup to `output`, and returns that.
+///
+/// # Errors
+/// The backup or its WAL cannot be read. The control file comes last, so PostgreSQL does not start
+/// from a partial archive.
+pub async fn archive<W: Write + Send + 'static>(
+    place: &Place,
+    backup: &str,
+    output: W,
+    progress: &Arc<Progress>,
+) -> Result<(Summary, W), Error> {
+    let manifest = files::manifest(&place.sites, &place.seal, backup).await?;
+    let Summary { start, stop, stop_timeline, data_bytes, .. } = manifest.summary;
+    let segment_bytes = files::segment_bytes_of(&place.sites, &place.seal, &manifest).await?;
+    let range = WalRange { timeline: stop_timeline, from: start, to: Some(stop), segment_bytes };
+    let wal = Wal::open(place, range, Some(stop)).await?;
+    let changes = standalone_configuration(place, &manifest).await?;
+    progress.total.store(data_bytes, Ordering::Relaxed);
+    let (place, progress, runtime) = (place.clone(), Arc::clone(progress), Handle::current());
+    let write = move || {
+        let tar = Builder::new(output);
+        let mut writer = Writer { tar, place: &place, manifest: &manifest, runtime, progress };
+        writer.write(wal, &changes)?;
+        let output = writer.tar.into_inner()?;
+        Ok((manifest.summary, output))
+    };
+    tokio::task::spawn_blocking(write).await.map_err(io::Error::other)?
+}
+
+/// The configuration files without the addresses, paths and standbys of the member that the
+/// backup is from, as after `hactl restore`.
+async fn standalone_configuration(place: &Place, manifest: &Manifest) -> Result<Changes, Error> {
+    let is_configuration = |entry: &&Entry| {
+        let path = entry.path.path();
+        let is_candidate =
+            path.components().count() == 1 || path.extension().is_some_and(|end| end == "conf");
+        is_candidate && entry.bytes() <= CONFIGURATION_BYTES_MAX
+    };
+    let entries = manifest.list.entries.iter().filter(is_configuration);
+    let mut parts = Parts::new((&place.sites, &place.seal), manifest, entries.clone());
+    let mut files = BTreeMap::new();
+    for entry in entries {
+        let Kind::File { parts: places, .. } = &entry.kind else { continue };
+        let mut content = Vec::new();
+        for _ in places {
+            content.extend(parts.next().await?);
+        }
+        files.insert(entry.path.path().to_owned(), content);
+    }
+    Ok(standalone::convert(&files, SUPERUSER)?)
+}
+
+struct Writer<'a, W: Write> {
+    tar: Builder<W>,
+    place: &'a Place,
+    manifest: &'a Manifest,
+    runtime: Handle,
+    progress: Arc<Progress>,
+}
+
+impl<'a, W: Write> Writer<'a, W> {
+    fn write(&mut self, mut wal: Wal, changes: &Changes) -> Result<(), Error> {
+        let list = &self.manifest.list;
+        self.add(Path::new("./"), EntryType::Directory, list.mode, 0, io::empty())?;
+        self.add_file(Path::new("backup_label"), list.label.as_bytes())?;
+        if !list.tablespaces.is_empty() {
+            self.add(Path::new(TABLESPACES), EntryType::Directory, 0o700, 0, io::empty())?;
+        }
+        let is_control = |entry: &&Entry| entry.path.0 == CONTROL.as_bytes();
+        for (name, content) in changes {
+            content.as_ref().map_or(Ok(()), |content| self.add_file(Path::new(name), content))?;
+        }
+        let is_changed =
+            |entry: &Entry| changes.iter().any(|(name, _)| entry.path.0 == name.as_bytes());
+        self.add_entries(
+            list.entries.iter().filter(|entry| !is_control(entry) && !is_changed(entry)),
+        )?;
+        while let Some((name, file)) = self.runtime.block_on(wal.next())? {
+            let (path, bytes) = (Path::new("pg_wal").join(name), file.metadata()?.len());
+            self.add(&path, EntryType::Regular, 0o600, bytes, file)?;
+        }
+        self.add_entries(list.entries.iter().filter(is_control))
+    }
+
+    fn add_entries<'e>(
+        &mut self,
+        entries: impl Iterator<Item = &'e Entry> + Clone + Send + 'e,
+    ) -> Result<(), Error>
+    where
+        'a: 'e,
+    {
+        let (runtime, progress) = (self.runtime.clone(), Arc::clone(&self.progress));
+        let repository = (&self.place.sites, &self.place.seal);
+        let mut parts = Parts::new(repository, self.manifest, entries.clone());
+        for entry in entries {
+            let path = self.relocated(entry.path.path());
+            match &entry.kind {
+                Kind::Directory => {
+                    self.add(&path, EntryType::Directory, entry.mode, 0, io::empty())?;
+                    if path.parent() == Some(Path::new(TABLESPACES)) {
+                        self.add_link(entry.path.path(), &Path::new("..").join(&path))?;
+                    }
+                }
+                Kind::Link(target) => self.add_link(&path, target.path())?,
+                Kind::File { bytes, parts: places, .. } => {
+                    let mut left = places.len();
+                    let next = || {
+                        left = left.checked_sub(1)?;
+                        Some(runtime.block_on(parts.next()))
+                    };
+                    let part = Cursor::default();
+                    let content = Content { next, part, remaining: *bytes, progress: &progress };
+                    self.add(&path, EntryType::Regular, entry.mode, *bytes, content)?;
+                    for _ in 0..left {
+                        runtime.block_on(parts.next())?;
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// The path in the archive: `pg_tblspc/N` becomes a link to `tablespaces/N`.
+    fn relocated(&self, path: &Path) -> PathBuf {
+        let within = path.strip_prefix("pg_tblspc").ok().filter(|within| {
+            let number = within.iter().next().and_then(|name| name.to_str()?.parse().ok());
+            number.is_some_and(|number| self.manifest.list.tablespaces.contains_key(&number))
+        });
+        within.map_or_else(|| path.to_owned(), |within| Path::new(TABLESPACES).join(within))
+    }
+
+    fn header(&self, kind: EntryType, mode: u32, bytes: u64) -> io::Result<Header> {
+        let mut header = Header::new_gnu();
+        header.set_entry_type(kind);
+        header.set_mode(mode & 0o777);
+        header.set_size(bytes);
+        header.set_mtime(self.manifest.summary.ended.0 / 1000);
+        header.set_uid(0);
+        header.set_gid(0);
+        header.set_username("postgres")?;
+        header.set_groupname("postgres")?;
+        Ok(header)
+    }
+
+    fn add(
+        &mut self,
+        path: &Path,
+        kind: EntryType,
+        mode: u32,
+        bytes: u64,
+        content: impl Read,
+    ) -> io::Result<()> {
+        let mut header = self.header(kind, mode, bytes)?;
+        self.tar.append_data(&mut header, path, content)
+    }
+
+    fn add_file(&mut self, path: &Path, content: &[u8]) -> io::Result<()> {
+        self.add(path, EntryType::Regular, 0o600, content.len() as u64, content)
+    }
+
+    fn add_link(&mut self, path: &Path, target: &Path) -> io::Result<()> {
+        let mut header = self.header(EntryType::Symlink, 0o777, 0)?;
+        self.tar.append_link(&mut header, path, target)
+    }
+}
+
+/// Exactly the bytes of one file. Where it was shorter while it was read, they are zeros, as in a
+/// restore: WAL replay sets that right.
+struct Content<'a, F> {
+    next: F,
+    part: Cursor<Vec<u8>>,
+    remaining: u64,
+    progress: &'a Progress,
+}
+
+impl<F: FnMut() -> Option<Result<Vec<u8>, crate::Error>>> Read for Content<'_, F> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.part.position() == self.part.get_ref().len() as u64 && self.remaining > 0 {
+            let mut part = (self.next)().transpose().map_err(io::Error::other)?.unwrap_or_default();
+            let bytes = self.remaining.min(PART as u64);
+            part.resize(bytes as usize, 0);
+            (self.part, self.remaining) = (Cursor::new(part), self.remaining - bytes);
+            self.progress.add(bytes);
+        }
+        self.part.read(buffer)
+    }
+}

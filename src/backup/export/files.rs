@@ -1,0 +1,143 @@
+//! The contents of a backup's files, in the order of its manifest.
+
+use std::collections::VecDeque;
+use std::collections::btree_map::{self, BTreeMap};
+
+use super::Error as ExportError;
+use crate::base::known::Shelf;
+use crate::base::manifest::{Entry, Kind, Manifest, Place};
+use crate::base::pack;
+use crate::base::part::{BLOCK, PART, Part};
+use crate::base::scan::CONTROL;
+use crate::restore::fetch::{Fetched, Frames};
+use crate::{Error, Seal, Sites};
+
+/// Limits the block lists held for one batch when the data compresses very well.
+const BATCH_PARTS: usize = 256;
+
+/// Yields the parts of some files. The frames of several parts are fetched together, so that
+/// small files do not cost a request each.
+pub(super) struct Parts<'a> {
+    sites: &'a Sites,
+    seal: &'a Seal,
+    manifest: &'a Manifest,
+    shelf: Shelf,
+    places: Box<dyn Iterator<Item = Option<Place>> + Send + 'a>,
+    /// Their frames refer to `packs`. `None` is a part that the file no longer had.
+    batch: VecDeque<Option<Part>>,
+    packs: Vec<String>,
+    fetched: Option<Fetched>,
+}
+
+impl<'a> Parts<'a> {
+    pub(super) fn new(
+        (sites, seal): (&'a Sites, &'a Seal),
+        manifest: &'a Manifest,
+        entries: impl Iterator<Item = &'a Entry> + Send + 'a,
+    ) -> Self {
+        let places = entries.flat_map(|entry| match &entry.kind {
+            Kind::File { parts, .. } => &parts[..],
+            Kind::Directory | Kind::Link(_) => &[],
+        });
+        let (places, shelf) = (Box::new(places.copied()), Shelf::default());
+        let (batch, packs) = (VecDeque::new(), Vec::new());
+        Self { sites, seal, manifest, shelf, places, batch, packs, fetched: None }
+    }
+
+    /// The next part. It is shorter than its place in the file where the rest is zeros.
+    pub(super) async fn next(&mut self) -> Result<Vec<u8>, Error> {
+        if self.batch.is_empty() {
+            self.fetch_batch().await?;
+        }
+        let Some(part) = self.batch.pop_front().flatten() else { return Ok(Vec::new()) };
+        let mut content = vec![0; part.bytes as usize];
+        let mut frames = BTreeMap::new();
+        for (block, to) in part.blocks.iter().zip(content.chunks_mut(BLOCK)) {
+            let (frame, id) = (block.frame, &self.packs[block.frame.pack as usize]);
+            if let btree_map::Entry::Vacant(entry) = frames.entry(frame) {
+                let open = |sealed: &[u8]| pack::open(self.seal, id, frame, sealed);
+                let fetched = self.fetched.as_ref().and_then(|fetched| fetched.get(frame));
+                entry.insert(match fetched.map(open) {
+                    Some(Ok(plain)) => plain,
+                    // Another repository may have it undamaged.
+                    _ => pack::read(self.sites, id, frame.range(), |sealed| open(&sealed)).await?,
+                });
+            }
+            let start = block.nth as usize * BLOCK;
+            let from = frames[&frame].get(start..start + to.len());
+            to.copy_from_slice(from.ok_or_else(|| damaged(pack::name(id), "a block is missing"))?);
+            // A part whose blocks are spread over many frames must not hold them all.
+            if frames.len() * crate::base::part::FRAME_BLOCKS * BLOCK > 2 * PART {
+                frames.clear();
+            }
+        }
+        Ok(content)
+    }
+
+    async fn fetch_batch(&mut self) -> Result<(), Error> {
+        let mut frames = Frames::default();
+        let mut numbers = BTreeMap::new();
+        (self.packs, self.fetched) = (Vec::new(), None);
+        while !frames.is_full() && self.batch.len() < BATCH_PARTS {
+            let Some(place) = self.places.next() else { break };
+            let Some(Place(pack, nth)) = place else {
+                self.batch.push_back(None);
+                continue;
+            };
+            let pack = self.manifest.list.packs.get(pack as usize);
+            let unknown = || damaged(self.manifest.summary.id.clone(), "a pack is not listed");
+            let contents = self.shelf.get(self.sites, self.seal, pack.ok_or_else(unknown)?).await?;
+            let mut part = contents.part(nth)?;
+            for block in &mut part.blocks {
+                let id = &contents.packs[block.frame.pack as usize];
+                if !numbers.contains_key(id) {
+                    numbers.insert(id.clone(), self.packs.len() as u32);
+                    self.packs.push(id.clone());
+                }
+                block.frame.pack = numbers[id];
+                frames.add(block.frame);
+            }
+            self.batch.push_back(Some(part));
+        }
+        self.fetched = Some(frames.fetch(self.sites, &self.packs).await?);
+        Ok(())
+    }
+}
+
+fn damaged(name: String, why: &str) -> Error {
+    Error::Damaged { name, why: why.to_owned() }
+}
+
+pub(super) async fn manifest(
+    sites: &Sites,
+    seal: &Seal,
+    backup: &str,
+) -> Result<Manifest, ExportError> {
+    let manifest = Manifest::read(sites, seal, backup).await?;
+    manifest.ok_or_else(|| ExportError::Unknown(backup.to_owned()))
+}
+
+/// The WAL segment size of the cluster that a backup is from.
+///
+/// # Errors
+/// The backup's control file cannot be read.
+pub async fn segment_bytes(sites: &Sites, seal: &Seal, backup: &str) -> Result<u64, ExportError> {
+    Ok(segment_bytes_of(sites, seal, &manifest(sites, seal, backup).await?).await?)
+}
+
+pub(super) async fn segment_bytes_of(
+    sites: &Sites,
+    seal: &Seal,
+    manifest: &Manifest,
+) -> Result<u64, Error> {
+    let control = manifest.list.entries.iter().filter(|entry| entry.path.0 == CONTROL.as_bytes());
+    let control = Parts::new((sites, seal), manifest, control).next().await?;
+    // An export needs no PostgreSQL binaries. Offsets in pg_control differ between versions, but
+    // in all of them the constant floatFormat is followed by blcksz, relseg_size, xlog_blcksz and
+    // xlog_seg_size.
+    let marker = control.chunks(8).position(|word| word == 1_234_567.0_f64.to_ne_bytes());
+    let size = marker.and_then(|word| control.get(word * 8 + 20..)?.first_chunk().copied());
+    let size = size.map(|bytes| u64::from(u32::from_ne_bytes(bytes)));
+    size.filter(|size| size.is_power_of_two() && *size >= 1 << 20)
+        .ok_or_else(|| damaged(CONTROL.to_owned(), "it has no WAL segment size"))
+}

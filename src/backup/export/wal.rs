@@ -1,0 +1,126 @@
+//! A range of WAL as the files that an `archive_command` would have stored.
+
+use std::fs::File;
+use std::ops::Range;
+
+use quorate_domain::types::{Lsn, Timeline};
+use quorate_postgres::wal::Segment;
+use tempfile::TempDir;
+
+use super::Error;
+use crate::keep::Place;
+use crate::log::{self, Gatherer, Reach};
+
+/// The WAL to export.
+#[derive(Debug, Clone, Copy)]
+pub struct WalRange {
+    /// The timeline to follow; its ancestors are included.
+    pub timeline: Timeline,
+    /// The first position.
+    pub from: Lsn,
+    /// The position up to which WAL is needed; `None` for all that there is.
+    pub to: Option<Lsn>,
+    /// The cluster's WAL segment size.
+    pub segment_bytes: u64,
+}
+
+/// Yields timeline history files and then segments. The last segment is padded with zeros.
+#[derive(Debug)]
+pub struct Wal {
+    gatherer: Gatherer,
+    histories: Vec<String>,
+    segments: Range<u64>,
+    range: WalRange,
+    end: Lsn,
+    _spool: TempDir,
+}
+
+impl Wal {
+    /// Prepares the export of whole segments that cover the range.
+    ///
+    /// # Errors
+    /// The repositories lack some of it.
+    pub async fn segments(place: &Place, range: WalRange) -> Result<Self, Error> {
+        let end = range.to.and_then(|to| to.0.checked_next_multiple_of(range.segment_bytes));
+        Self::open(place, range, end.map(Lsn)).await
+    }
+
+    /// The same, without any WAL after `cut`.
+    pub(super) async fn open(
+        place: &Place,
+        range: WalRange,
+        cut: Option<Lsn>,
+    ) -> Result<Self, Error> {
+        let WalRange { timeline, from, to, segment_bytes } = range;
+        let first = from.0 / segment_bytes;
+        let ranges = place.reaches(Some(timeline)).await?;
+        let covers = |known: &&Reach| {
+            let reaches_end = to.map_or(!known.is_cut, |to| to <= known.to);
+            known.from.0 <= first * segment_bytes && from < known.to && reaches_end
+        };
+        let Some(covering) = ranges.iter().find(covers) else {
+            return Err(missing(range, &ranges));
+        };
+        let end = cut.map_or(covering.to, |cut| cut.min(covering.to));
+        let ancestors = log::ancestry(&place.sites, timeline).await?.entries;
+        let timelines = ancestors.iter().map(|entry| entry.timeline).chain([timeline]);
+        let histories = timelines.map(|timeline| format!("{:08X}.history", timeline.0)).collect();
+        let spool = tempfile::Builder::new().prefix("quorate-export-").tempdir()?;
+        let (sites, seal, dir) = (place.sites.clone(), place.seal.clone(), spool.path().to_owned());
+        let gatherer = Gatherer::new(sites, seal, timeline, segment_bytes, dir).await?;
+        let segments = first..end.0.div_ceil(segment_bytes);
+        Ok(Self {
+            gatherer: gatherer.cut_at(Some(end)),
+            histories,
+            segments,
+            range,
+            end,
+            _spool: spool,
+        })
+    }
+
+    /// The position where the exported WAL ends.
+    pub fn end(&self) -> Lsn {
+        self.end
+    }
+
+    /// The next file's name and content.
+    ///
+    /// # Errors
+    /// It cannot be read from any repository.
+    pub async fn next(&mut self) -> Result<Option<(String, File)>, Error> {
+        while let Some(name) = self.histories.pop() {
+            // The first timeline has no history file.
+            if let Some(file) = self.take(&name).await? {
+                return Ok(Some((name, file)));
+            }
+        }
+        let Some(number) = self.segments.next() else { return Ok(None) };
+        let segment = Segment { timeline: self.gatherer.timeline_of(number), number };
+        let name = segment.file_name(self.range.segment_bytes);
+        match self.take(&name).await? {
+            Some(file) => Ok(Some((name, file))),
+            None => {
+                let why = "no repository has it any more".to_owned();
+                Err(crate::Error::Damaged { name, why }.into())
+            }
+        }
+    }
+
+    async fn take(&mut self, name: &str) -> Result<Option<File>, Error> {
+        let Some(path) = self.gatherer.get(name).await? else { return Ok(None) };
+        let file = File::open(&path)?;
+        std::fs::remove_file(&path)?;
+        Ok(Some(file))
+    }
+}
+
+fn missing(range: WalRange, ranges: &[Reach]) -> Error {
+    let all = ranges.iter().rev().map(|known| format!("{} to {}", known.from, known.to));
+    Error::MissingWal {
+        from: range.from,
+        to: range.to.map_or_else(|| "the end".to_owned(), |to| to.to_string()),
+        timeline: range.timeline,
+        available: all.reduce(|a, b| format!("{a}, {b}")).unwrap_or_else(|| "none".to_owned()),
+    }
+}

@@ -1,0 +1,207 @@
+//! `hactl backup export` and `export-wal`: files that PostgreSQL restores without Quorate.
+
+use std::fs::{DirBuilder, File, OpenOptions};
+use std::io::{self, BufWriter, IsTerminal as _, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use clap::Args;
+use quorate_backup::base::{Backups, Summary};
+use quorate_backup::export::{self, Wal, WalRange};
+use quorate_backup::keep::Place;
+use serde::Serialize;
+
+use super::retention::System;
+use super::{Known, failed, files, watched};
+use crate::cli::failure::Failure;
+use crate::cli::output::{self, Format};
+use crate::cli::restore::reach;
+use crate::domain::types::{Lsn, Timeline};
+
+const BUFFER_BYTES: usize = 1 << 20;
+
+/// Arguments of `hactl backup export`.
+#[derive(Debug, Args)]
+pub(super) struct ExportArgs {
+    /// The tar file to create, or - for standard output
+    #[arg(value_name = "FILE")]
+    tar: PathBuf,
+    /// The backup, as `hactl backup list` names it. Default: the newest good one
+    #[arg(long, value_name = "BACKUP")]
+    backup: Option<String>,
+    #[command(flatten)]
+    system: System,
+}
+
+/// Arguments of `hactl backup export-wal`.
+#[derive(Debug, Args)]
+pub(super) struct ExportWalArgs {
+    /// The directory for the segments. They get its owner
+    #[arg(value_name = "DIR")]
+    directory: PathBuf,
+    /// Start where this backup starts. Default: the newest good one
+    #[arg(long, value_name = "BACKUP", conflicts_with = "from")]
+    backup: Option<String>,
+    /// Start at this position
+    #[arg(long, value_name = "LSN")]
+    from: Option<Lsn>,
+    /// End with the segment that has this position. Default: the end of the WAL
+    #[arg(long, value_name = "LSN")]
+    to: Option<Lsn>,
+    /// The timeline to follow. Default: the newest
+    #[arg(long, value_name = "NUMBER")]
+    timeline: Option<u32>,
+    #[command(flatten)]
+    system: System,
+}
+
+#[derive(Debug, Serialize)]
+struct Exported<'a> {
+    backup: &'a str,
+    file: &'a Path,
+}
+
+#[derive(Debug, Serialize)]
+struct ExportedWal<'a> {
+    directory: &'a Path,
+    files: usize,
+    timeline: Timeline,
+    from: Lsn,
+    to: Lsn,
+}
+
+async fn choose(place: &Place, name: Option<&str>) -> Result<Summary, Failure> {
+    let mut all = Backups::read(&place.sites, &place.seal).await.map_err(failed)?.readable;
+    all.retain(|backup| name.is_none_or(|name| name == backup.id));
+    let doubted = place.doubted().await;
+    let best = all.into_iter().max_by_key(|b| (b.is_good(), !doubted.contains(&b.id), b.ended));
+    best.ok_or_else(|| {
+        let text = format!("there is no readable backup {}", name.unwrap_or("yet"));
+        Failure::refused(text, "see `hactl backup list`")
+    })
+}
+
+pub(super) async fn backup(
+    args: &ExportArgs,
+    known: &Known,
+    cluster: Option<&str>,
+    format: Format,
+) -> Result<(), Failure> {
+    let to_stdout = args.tar == Path::new("-");
+    if to_stdout && io::stdout().is_terminal() {
+        return Err(Failure::Usage("standard output is a terminal: name a file".to_owned()));
+    }
+    if !to_stdout && args.tar.symlink_metadata().is_ok() {
+        let text = format!("{} exists", args.tar.display());
+        return Err(Failure::refused(text, "name a new file, or - for standard output"));
+    }
+    let place = args.system.open(known, cluster).await?;
+    let backup = choose(&place, args.backup.as_deref()).await?;
+    if let Some(damage) = backup.damage() {
+        output::note(&damage)?;
+    }
+    let progress = Arc::default();
+    if to_stdout {
+        let stdout = BufWriter::with_capacity(BUFFER_BYTES, io::stdout());
+        let written = export::archive(&place, &backup.id, stdout, &progress).await;
+        written.map_err(failed)?.1.flush()?;
+        return output::note(&format!("exported backup {}", backup.id));
+    }
+    let partial = Partial::create(&args.tar)?;
+    let file = BufWriter::with_capacity(BUFFER_BYTES, partial.file.try_clone()?);
+    let written = export::archive(&place, &backup.id, file, &progress);
+    let (_, mut file) = watched(written, format, || files(&progress)).await.map_err(failed)?;
+    file.flush().map_err(at(&args.tar))?;
+    partial.finish()?;
+    output::value(format, &Exported { backup: &backup.id, file: &args.tar }, || {
+        format!("exported backup {} to {}; it is not encrypted\n", backup.id, args.tar.display())
+    })
+}
+
+pub(super) async fn wal(
+    args: &ExportWalArgs,
+    known: &Known,
+    cluster: Option<&str>,
+    format: Format,
+) -> Result<(), Failure> {
+    let place = args.system.open(known, cluster).await?;
+    let backup = choose(&place, args.backup.as_deref()).await?;
+    let from = args.from.unwrap_or(backup.start);
+    if let Some(to) = args.to.filter(|to| *to <= from) {
+        return Err(Failure::Usage(format!("--to {to}: give a position after the start, {from}")));
+    }
+    let timeline = match args.timeline {
+        Some(timeline) => Timeline(timeline),
+        None => reach(&place).await?.timeline(),
+    };
+    let ancestry = quorate_backup::log::ancestry(&place.sites, timeline).await.map_err(failed)?;
+    if args.from.is_none()
+        && ancestry.common(backup.stop_timeline, Lsn(0)) < backup.stop
+        && backup.stop_timeline != timeline
+    {
+        return Err(Failure::refused(
+            format!("backup {} does not lead to timeline {timeline}", backup.id),
+            format!("add --timeline {}, or name an older backup", backup.stop_timeline),
+        ));
+    }
+    let segment_bytes = export::segment_bytes(&place.sites, &place.seal, &backup.id).await;
+    let range =
+        WalRange { timeline, from, to: args.to, segment_bytes: segment_bytes.map_err(failed)? };
+    let mut wal = Wal::segments(&place, range).await.map_err(failed)?;
+    let directory = args.directory.as_path();
+    DirBuilder::new().recursive(true).mode(0o700).create(directory).map_err(at(directory))?;
+    let owner = directory.metadata().map_err(at(directory))?;
+    let mut count = 0;
+    while let Some((name, mut content)) = wal.next().await.map_err(failed)? {
+        let path = directory.join(name);
+        let mut partial = Partial::create(&path)?;
+        io::copy(&mut content, &mut partial.file).map_err(at(&path))?;
+        if nix::unistd::geteuid().is_root() {
+            let (user, group) = (Some(owner.uid()), Some(owner.gid()));
+            std::os::unix::fs::fchown(&partial.file, user, group).map_err(at(&path))?;
+        }
+        partial.finish()?;
+        count += 1;
+    }
+    let to = wal.end();
+    output::value(format, &ExportedWal { directory, files: count, timeline, from, to }, || {
+        let directory = directory.display();
+        format!(
+            "exported {count} files to {directory}: WAL from {from} to {to}, timeline {timeline}\n"
+        )
+    })
+}
+
+fn at(path: &Path) -> impl FnOnce(io::Error) -> Failure {
+    move |error| failed(format!("cannot write {}: {error}", path.display()))
+}
+
+/// A file that gets its name only when it is complete.
+struct Partial {
+    file: File,
+    temporary: PathBuf,
+    path: PathBuf,
+}
+
+impl Partial {
+    fn create(path: &Path) -> Result<Self, Failure> {
+        let mut temporary = path.to_owned();
+        temporary.as_mut_os_string().push(format!(".partial-{}", std::process::id()));
+        // An exclusive create follows no link that the directory's owner may have put there.
+        let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary);
+        Ok(Self { file: file.map_err(at(path))?, temporary, path: path.to_owned() })
+    }
+
+    fn finish(self) -> Result<(), Failure> {
+        let done = self.file.sync_all().and_then(|()| std::fs::rename(&self.temporary, &self.path));
+        done.map_err(at(&self.path))
+    }
+}
+
+impl Drop for Partial {
+    fn drop(&mut self) {
+        // After `finish` there is nothing by that name.
+        let _ = std::fs::remove_file(&self.temporary);
+    }
+}
