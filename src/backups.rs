@@ -47,11 +47,12 @@ use follow::Follower;
 
 use crate::client::SOCKET;
 use crate::config::{self, Config, PasswordRole, Secret};
-use crate::node::known_secrets;
+use crate::node::{current_secrets, known_secrets};
 use crate::postgres::access::{Access, DATABASE};
 use crate::postgres::binaries::major_of;
 use crate::postgres::connect::Target;
 use crate::postgres::credentials::{Login, Password};
+use crate::postgres::os_user::{self, OsUser};
 use crate::small_file;
 
 /// The user that members are asked as, where the one without a password is not let in.
@@ -82,6 +83,9 @@ pub enum Error {
     /// A password cannot be used.
     #[error(transparent)]
     Password(#[from] crate::postgres::credentials::Error),
+    /// The user of a member's server cannot be used.
+    #[error(transparent)]
+    User(#[from] os_user::Error),
     /// The sites.
     #[error(transparent)]
     Site(#[from] quorate_backup::Error),
@@ -149,11 +153,14 @@ fn one(config: &Config, member: &config::Member, secrets: &[Secret]) -> Result<M
     // One that cannot be is refused by the server, where the other way in is shut as well.
     let password = Password::new(password.expose()).or_else(|| Password::new("none"));
     let Some(password) = password else { unreachable!("a word is a password") };
+    let node = config.clone();
+    let secret_source = keep::SecretSource(Arc::new(move || current_secrets(&node).ok()));
     Ok(Member {
         name: member.name.to_string(),
         cluster: member.cluster.to_string(),
         control_plane: config.control_plane.clone(),
         data: member.data_dir.clone(),
+        user: OsUser::resolve(member.run_as.as_deref())?,
         server: Target {
             socket_dir: member.socket_dir.clone(),
             port: member.address.port(),
@@ -162,6 +169,7 @@ fn one(config: &Config, member: &config::Member, secrets: &[Secret]) -> Result<M
             access: Access::new(major_of(&member.data_dir).unwrap_or_default()),
         },
         secrets: secrets.iter().map(|secret| secret.expose().to_owned()).collect(),
+        secret_source: Some(secret_source),
         note: config.backup_note(member),
     })
 }

@@ -82,7 +82,7 @@ use logs::Logs;
 use looks::Looks;
 use machine::Machine;
 use secret::Secrets;
-pub use secret::known as known_secrets;
+pub use secret::{current as current_secrets, known as known_secrets};
 use server::Fronts;
 use source::NodeSource;
 

@@ -40,6 +40,7 @@ use std::time::Duration;
 
 use quorate_domain::calendar;
 use quorate_domain::types::{Lsn, WallMillis};
+use quorate_postgres::os_user::OsUser;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_postgres::Client;
@@ -89,6 +90,8 @@ pub enum Error {
 pub struct Job {
     /// The data directory of the server.
     pub data: PathBuf,
+    /// The user that the server runs as, with whose permissions its files are read.
+    pub user: OsUser,
     /// What the backup is called.
     pub label: String,
     /// Whether a checkpoint is made at once. Without it the disk is spared, and it begins minutes later.
@@ -129,8 +132,8 @@ pub async fn take(
         known.forget();
     }
     let begun = server.begin(&job.label, job.fast).await?;
-    let (data, own) = (job.data.clone(), server.tablespace.clone());
-    let found = tokio::task::spawn_blocking(move || scan::scan(&data, &own));
+    let (data, own, user) = (job.data.clone(), server.tablespace.clone(), job.user.clone());
+    let found = tokio::task::spawn_blocking(move || scan::scan(&data, &own, &user));
     let Found { mut entries, tablespaces, mode } = found.await.map_err(|_| Error::Stopped)??;
 
     let control = Name(scan::CONTROL.into());
@@ -152,6 +155,7 @@ pub async fn take(
     let run = Arc::new(Run {
         id: new_id(begun.at, known.newest.as_deref()),
         data: job.data.clone(),
+        user: job.user.clone(),
         files,
         todo,
         check: server.checksums.then_some(server.segment_pages),

@@ -11,6 +11,14 @@ pub enum Error {
         /// What it said, and what to do about it where that is known.
         why: String,
     },
+    /// A location is empty, or holds another repository than the one that is known there. Nothing is written to it.
+    #[error("{site}: {why}")]
+    WrongRepository {
+        /// Its address, as the operator wrote it.
+        site: String,
+        /// What was found, and what to do about it.
+        why: String,
+    },
     /// It will not work before somebody has changed something: the text says what.
     #[error("{0}")]
     Refused(String),

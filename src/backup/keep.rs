@@ -50,7 +50,9 @@ use self::heal::Healer;
 pub use self::intervals::Intervals;
 use self::intervals::TICK;
 use self::judge::{BackupFailure, Survey, list_records};
-pub use self::place::{Place, place};
+pub use self::place::{
+    Place, RepositoryWatch, SecretSource, Secrets, accept_repository, place, rotate_key,
+};
 pub use self::refresh::{Signals, archive_target, request_refresh};
 use self::release::ReleaseSchedule;
 use self::schedule::SurveySchedule;
@@ -68,6 +70,8 @@ const SAY: Duration = Duration::from_secs(5);
 /// Pause after something has failed; it doubles with every time.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
+/// The same while a location lacks its repository: status stays without a recovery window until every member has seen it return.
+const WRONG_REPOSITORY_BACKOFF_MAX: Duration = Duration::from_secs(8);
 
 /// Tries to restore the newest backup, and says at the sites what came of it. An error is why it could not be tried on
 /// this machine: it says nothing of the backup.
@@ -199,6 +203,12 @@ impl Keeper {
                 Trouble::Site(error) => {
                     self.archiver = None;
                     self.note.problems = vec![error.to_string()];
+                    if matches!(error, Error::WrongRepository { .. }) {
+                        let refresh_token = self.note.coverage.refresh_token;
+                        self.note.coverage =
+                            Coverage { looked: now(), refresh_token, ..Coverage::default() };
+                        pause = pause.min(WRONG_REPOSITORY_BACKOFF_MAX);
+                    }
                     self.write().await;
                     if let Error::Deposed { leader, .. } = error {
                         end(self.member.clone(), leader).await;
@@ -229,9 +239,14 @@ impl Keeper {
             return Err(Error::Refused(why.to_owned()).into());
         }
         // Whatever this loop waits for, the log waits for. All else runs beside it, and has time for every site.
-        let place = Place::of(&self.member, &system, &self.sites.hurried(true)).await?;
+        let watch = RepositoryWatch::open(&self.member, &system, &self.sites.hurried(true)).await?;
+        let (place, watch) = (watch.place().clone(), Arc::new(watch));
         let patient = Place { sites: place.sites.hurried(false), ..place.clone() };
-        let source = Source { wal: self.member.data.join("pg_wal"), segment_bytes };
+        let source = Source {
+            wal: self.member.data.join("pg_wal"),
+            user: self.member.user.clone(),
+            segment_bytes,
+        };
         let intervals = self.plan.intervals;
         let mut releases = ReleaseSchedule::new(intervals, segment_bytes);
         let (mut confirming, mut surveying, mut listing) =
@@ -243,7 +258,17 @@ impl Keeper {
         info!(cluster = self.member.cluster, member = self.member.name, "managing backups");
         loop {
             let tick = Instant::now();
+            let token = self.cluster_token;
             let is_announced = self.receive_refresh().await;
+            // Another member may have announced a new key or an accepted repository.
+            let has_new_key = if token == self.cluster_token {
+                watch.poll().await?
+            } else {
+                watch.reload().await?
+            };
+            if has_new_key {
+                self.announce_change();
+            }
             let sight = self.look(&mut session).await?;
             self.note.problems.clone_from(&self.lasting);
             if let Some((timeline, lsn)) = sight.leads {
@@ -293,8 +318,8 @@ impl Keeper {
                 && (has_failed || sight.leads.is_some() && is_needed)
             {
                 confirmed = (tick, self.note.log_until);
-                let sites = patient.sites.clone();
-                confirming.spawn(async move { sites.confirm().await });
+                let watch = Arc::clone(&watch);
+                confirming.spawn(async move { watch.refresh().await });
             }
             let poll_interval = (!is_announced).then_some(intervals.survey);
             if self.settle().await && surveying.is_empty() && self.survey.is_due(poll_interval) {

@@ -1,299 +1,440 @@
-//! The key of a place's backups: random, wrapped for the secret of the control plane, and readable by people.
+//! The encryption keys of a cluster's repositories.
 //!
-//! Whoever loses all nodes has lost the secret too, so somebody has to have the key on paper. It is made once. A new
-//! secret gets a wrapping of its own, and the backups stay as they are.
+//! The newest key encrypts, and all of them decrypt. Each is stored wrapped for the secret of the control plane, and can be
+//! printed for the day when all nodes and the secret are lost. This module decides which objects belong under `key/`;
+//! `Sites` reads and writes them.
 //!
 //! ```text
-//!   key/NUMBER/MARK     the key, wrapped for the secret with this mark
-//!   key/NUMBER/people   somebody has been given it to write down
+//!   material  the bytes of a key, and its generation
+//!   wrapping  a key wrapped for a secret, and the names under `key/`
+//!   paper     the printed form
+//!   control   signatures of the objects that are not encrypted
 //! ```
 
-use std::collections::BTreeMap;
+pub(crate) mod control;
+pub(crate) mod material;
+mod paper;
+pub(crate) mod wrapping;
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
-use ring::{digest, hmac};
+use serde::{Deserialize, Serialize};
 
+use self::material::{Key, generation, hex, number};
+use self::wrapping::{KeyObject, mark, parse, printed_name, record_name, wrapping_name};
 use crate::{Error, Seal, Sites};
 
-/// What the name of an object ends with that says that people have the key.
-const PEOPLE: &str = "people";
-/// The signs of a key on paper: no I, L, O or U, which are read as others.
-const SIGNS: &[u8; 32] = b"0123456789ABCDEFGHJKMNPQRSTVWXYZ";
-/// A key on paper has four rows of four groups of four signs: eight bytes a row, and two that check them.
-const ROWS: usize = 4;
-const ROW_SIGNS: usize = 16;
+/// The folder of wrappings, records and markers.
+pub(crate) const FOLDER: &str = "key";
+const RECORD_BYTES_MAX: usize = 16 << 20;
 
-/// The keys of a place. The first closes what is written, all of them open.
+/// The keys of a cluster's repositories. Clones share them.
 #[derive(Clone)]
 pub struct Keys {
-    keys: Vec<[u8; 32]>,
+    seal: Seal,
+    state: Arc<Mutex<State>>,
+}
+
+/// How one process uses the secrets of the control plane.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub(crate) struct SecretPolicy {
+    /// Secrets that may unwrap a key.
+    pub opening: Vec<Vec<u8>>,
+    /// Every key is wrapped for the first of these, and a new key for all. Empty for a reader.
+    pub wrapping: Vec<Vec<u8>>,
+    /// Marks of secrets that were in force and have been replaced.
+    pub retired: BTreeSet<String>,
+    /// Marks of secrets whose wrappings are to be removed.
+    pub obsolete: BTreeSet<String>,
+}
+
+#[derive(Default)]
+struct State {
+    policy: SecretPolicy,
+    /// Digests of the control objects that are valid without a signature.
+    unsigned: BTreeSet<String>,
+    /// Every name that was seen under `key/`, in any repository.
+    listed: BTreeSet<String>,
+    /// Keys that this process has created.
+    created: Vec<Key>,
+    /// Numbers of listed keys that an object needed.
+    needed: BTreeSet<String>,
+}
+
+/// The content of `key/NUMBER/generation-N`.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+struct Record {
+    unsigned: BTreeSet<String>,
 }
 
 impl std::fmt::Debug for Keys {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let numbers: Vec<_> = self.keys.iter().map(number).collect();
-        write!(f, "Keys({})", numbers.join(", "))
-    }
-}
-
-/// A value that follows from a key and tells nothing about it.
-fn derived(key: &[u8], label: &str) -> [u8; 32] {
-    let key = hmac::Key::new(hmac::HMAC_SHA256, key);
-    hmac::sign(&key, label.as_bytes()).as_ref().try_into().expect("SHA-256 has 32 bytes")
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-/// The number by which names and objects tell a key.
-fn number(key: &[u8; 32]) -> String {
-    hex(&Seal::number(key))
-}
-
-/// The mark by which a wrapping tells its secret.
-fn mark(secret: &[u8]) -> String {
-    hex(&derived(secret, "quorate backup mark")[..8])
-}
-
-/// What wraps a key, for a secret. The nonce follows from both keys, so that a wrapping is always the same.
-fn wrapper(secret: &[u8]) -> ([u8; 32], LessSafeKey) {
-    let key = derived(secret, "quorate backup wrapping");
-    let cipher = UnboundKey::new(&AES_256_GCM, &key).expect("a key of AES-256 has 32 bytes");
-    (key, LessSafeKey::new(cipher))
-}
-
-fn wrap(secret: &[u8], name: &str, key: &[u8; 32]) -> Vec<u8> {
-    let (outer, cipher) = wrapper(secret);
-    let nonce: [u8; NONCE_LEN] = {
-        let both = [&outer[..], &key[..]].concat();
-        derived(&both, "nonce").first_chunk().copied().expect("it is longer")
-    };
-    let mut wrapped = key.to_vec();
-    let (unique, about) = (Nonce::assume_unique_for_key(nonce), Aad::from(name.as_bytes()));
-    cipher.seal_in_place_append_tag(unique, about, &mut wrapped).expect("it is not that long");
-    [&nonce[..], &wrapped[..]].concat()
-}
-
-fn unwrap(secret: &[u8], name: &str, wrapped: &[u8]) -> Option<[u8; 32]> {
-    let (nonce, rest) = wrapped.split_first_chunk::<NONCE_LEN>()?;
-    let (unique, about) = (Nonce::assume_unique_for_key(*nonce), Aad::from(name.as_bytes()));
-    let mut rest = rest.to_vec();
-    let key = wrapper(secret).1.open_in_place(unique, about, &mut rest).ok()?;
-    (&*key).try_into().ok()
-}
-
-/// The two bytes that check a row on paper. Those of the last one check the whole key.
-fn check(row: usize, key: &[u8]) -> [u8; 2] {
-    let checked = if row == ROWS - 1 { key } else { &key[row * 8..row * 8 + 8] };
-    let text = [b"quorate backup key", &[row as u8][..], checked].concat();
-    let hash = digest::digest(&digest::SHA256, &text);
-    hash.as_ref().first_chunk().copied().expect("SHA-256 has 32 bytes")
-}
-
-/// A key as people print and type it.
-fn written(key: &[u8; 32]) -> String {
-    let mut rows = Vec::new();
-    for row in 0..ROWS {
-        let bytes = [&key[row * 8..row * 8 + 8], &check(row, key)[..]].concat();
-        let all = bytes.iter().fold(0_u128, |all, byte| all << 8 | u128::from(*byte));
-        let sign = |at: usize| char::from(SIGNS[(all >> (5 * (ROW_SIGNS - 1 - at)) & 31) as usize]);
-        let group = |at: usize| (at * 4..at * 4 + 4).map(sign).collect::<String>();
-        rows.push((0..4).map(group).collect::<Vec<_>>().join(" "));
-    }
-    rows.join("\n")
-}
-
-/// The key that somebody has typed, with any blanks, dashes and case.
-fn typed(text: &str) -> Result<[u8; 32], String> {
-    let mut signs = Vec::new();
-    for sign in text.chars().filter(|c| !c.is_whitespace() && *c != '-') {
-        let upper = match sign.to_ascii_uppercase() {
-            'O' => '0',
-            'I' | 'L' => '1',
-            other => other,
-        };
-        let value = SIGNS.iter().position(|known| char::from(*known) == upper);
-        let row = signs.len() / ROW_SIGNS + 1;
-        signs.push(value.ok_or_else(|| format!("row {row} has `{sign}`, which no key has"))? as u128);
-    }
-    if signs.len() != ROWS * ROW_SIGNS {
-        return Err(format!("it has {} letters and digits instead of 64", signs.len()));
-    }
-    let (mut key, mut checks) = ([0; 32], Vec::new());
-    for (row, signs) in signs.chunks(ROW_SIGNS).enumerate() {
-        let all = signs.iter().fold(0_u128, |all, sign| all << 5 | sign).to_be_bytes();
-        key[row * 8..row * 8 + 8].copy_from_slice(&all[6..14]);
-        checks.push([all[14], all[15]]);
-    }
-    match (0..ROWS).find(|row| check(*row, &key) != checks[*row]) {
-        None => Ok(key),
-        Some(row) => Err(format!("row {} has a mistake", row + 1)),
-    }
-}
-
-/// All keys of a text, as [`Keys::export`] gives them.
-fn all_typed(text: &str) -> Result<Vec<[u8; 32]>, String> {
-    let signs: Vec<char> = text.chars().filter(|c| !c.is_whitespace() && *c != '-').collect();
-    if signs.is_empty() || !signs.len().is_multiple_of(ROWS * ROW_SIGNS) {
-        return typed(text).map(|key| vec![key]);
-    }
-    signs.chunks(ROWS * ROW_SIGNS).map(|key| typed(&String::from_iter(key))).collect()
-}
-
-/// What is below `key/`.
-#[derive(Default)]
-struct Kept {
-    /// The marks of each key's wrappings, by its number.
-    marks: BTreeMap<String, Vec<String>>,
-}
-
-impl Kept {
-    /// What the sites that answer have. Where that is nothing, all have to have answered.
-    async fn read(sites: &Sites) -> Result<Self, Error> {
-        let (there, mut away) = sites.answering().await?;
-        let mut kept = Self::default();
-        for object in there.list("key", "").await? {
-            if let Some((number, mark)) = object.name["key/".len()..].split_once('/') {
-                kept.marks.entry(number.to_owned()).or_default().push(mark.to_owned());
-            }
-        }
-        match away.pop() {
-            Some(error) if kept.marks.is_empty() => Err(error),
-            _ => Ok(kept),
-        }
-    }
-
-    fn has(&self, number: &str, mark: &str) -> bool {
-        self.marks.get(number).is_some_and(|marks| marks.iter().any(|known| known == mark))
+        write!(f, "Keys({:?})", self.seal)
     }
 }
 
 impl Keys {
-    /// The keys of a place, for whoever knows the secret of the control plane. A new place gets a key. While the secret
-    /// is being changed there are several: the newest comes first, and gets a wrapping if it has none.
+    /// The keys that one of these secrets unwraps. Never writes.
     ///
     /// # Errors
-    /// The place has a key that none of these secrets opens, or a newer backup than the key.
+    /// No repository answers, or no secret unwraps a key.
+    pub async fn read(sites: &Sites, secrets: &[&[u8]]) -> Result<Self, Error> {
+        let keys = Self::for_reader(None, secrets)?;
+        keys.load(sites).await?;
+        Ok(keys)
+    }
+
+    /// Like [`Keys::read`], but creates the first key where there is none, and wraps all keys for the first secret. It
+    /// checks neither owner nor identity: members use [`crate::keep::Place::of`].
+    ///
+    /// # Errors
+    /// The repositories have keys that none of these secrets unwraps.
     pub async fn open(sites: &Sites, secrets: &[&[u8]]) -> Result<Self, Error> {
-        let mut kept = Kept::read(sites).await?;
-        if kept.marks.is_empty() {
-            let mut key = [0; 32];
-            getrandom::fill(&mut key).map_err(|error| {
-                Error::Refused(format!("the system has no random numbers: {error}"))
-            })?;
-            Self { keys: vec![key] }.wrap_for(sites, &kept, secrets).await?;
-            // Somebody else may have begun at the same time: both take the first one.
-            kept = Kept::read(sites).await?;
+        let keys = Self::for_reader(None, secrets)?;
+        sites.load_keys(&keys).await?;
+        if keys.is_empty() && !keys.has_listed_keys() {
+            keys.create_first(sites).await?;
         }
-        let mut keys = Vec::new();
-        for number in kept.marks.keys() {
-            for secret in secrets.iter().filter(|secret| kept.has(number, &mark(secret))) {
-                let name = format!("key/{number}/{}", mark(secret));
-                let open = |wrapped: Bytes| {
-                    let why = "it is not what was written".to_owned();
-                    unwrap(secret, &name, &wrapped)
-                        .ok_or(Error::Damaged { name: name.clone(), why })
-                };
-                keys.extend(sites.read_as(&name, None, open).await?);
-            }
-        }
-        keys.dedup();
-        if keys.is_empty() {
-            return Err(Error::Refused(
-                "these backups have a key that the secret of this control plane does not open: give the earlier secret, \
-                 or the key as it was printed by --key-file. A restored cluster goes on with them after \
-                 `hactl backup resume --key-file FILE`"
-                    .to_owned(),
-            ));
-        }
-        let keys = Self { keys };
-        keys.wrap_for(sites, &kept, secrets).await?;
-        keys.check(sites).await?;
+        keys.require_any()?;
+        keys.wrap_for(sites, secrets).await?;
         Ok(keys)
     }
 
-    /// The keys as they were printed, for whoever has lost the secret. With secrets, the first of them opens the place
-    /// from then on.
+    /// The keys as they were printed. With secrets, they are wrapped for the first one.
     ///
     /// # Errors
-    /// It is mistyped, or not the key of this place: the text says where.
+    /// The text is mistyped, or has no key of these repositories.
     pub async fn typed(sites: &Sites, text: &str, secrets: &[&[u8]]) -> Result<Self, Error> {
-        let keys =
-            all_typed(text).map_err(|why| Error::Refused(format!("the key is mistyped: {why}")))?;
-        let kept = Kept::read(sites).await?;
-        let foreign = keys.iter().map(number).find(|key| !kept.marks.contains_key(key));
-        if let Some(foreign) = foreign.filter(|_| !kept.marks.is_empty()) {
-            let there: Vec<_> = kept.marks.keys().map(String::as_str).collect();
-            return Err(Error::Refused(format!(
-                "this is the key {foreign}, and the backups there have the key {}",
-                there.join(" or ")
-            )));
-        }
-        let keys = Self { keys };
-        keys.check(sites).await?;
-        keys.wrap_for(sites, &kept, secrets).await?;
+        let keys = Self::for_reader(Some(text), secrets)?;
+        keys.load(sites).await?;
+        keys.wrap_for(sites, secrets).await?;
         Ok(keys)
     }
 
-    /// Wraps each key for the newest secret, where that has not been done.
-    async fn wrap_for(&self, sites: &Sites, kept: &Kept, secrets: &[&[u8]]) -> Result<(), Error> {
+    /// These keys, before any repository was asked.
+    pub(crate) fn new(keys: &[Key], unsigned: BTreeSet<String>) -> Self {
+        let seal = Seal::empty();
+        keys.iter().for_each(|key| seal.add(key));
+        Self { seal, state: Arc::new(Mutex::new(State { unsigned, ..State::default() })) }
+    }
+
+    /// A reader's printed keys and secrets, before any repository was asked.
+    pub(crate) fn for_reader(printed: Option<&str>, secrets: &[&[u8]]) -> Result<Self, Error> {
+        let typed = printed.map(paper::all_typed).transpose();
+        let typed = typed.map_err(|why| Error::Refused(format!("the key is mistyped: {why}")))?;
+        let keys = Self::new(&typed.unwrap_or_default(), BTreeSet::new());
+        keys.state().policy.opening = secrets.iter().map(|secret| secret.to_vec()).collect();
+        Ok(keys)
+    }
+
+    /// Unwraps what the secrets can, and checks that the result belongs to these repositories.
+    pub(crate) async fn load(&self, sites: &Sites) -> Result<(), Error> {
+        sites.load_keys(self).await?;
+        self.require_any()?;
+        let own: Vec<_> = self.seal.keys().iter().map(number).collect();
+        let state = self.state();
+        let listed: BTreeSet<_> = state.listed.iter().filter_map(|n| Some(parse(n)?.0)).collect();
+        if listed.is_empty() || own.iter().any(|key| listed.contains(key.as_str())) {
+            return Ok(());
+        }
+        Err(Error::Refused(format!(
+            "this is the key {}, and the backups there have the key {}",
+            own.join(" and "),
+            Vec::from_iter(listed).join(" or ")
+        )))
+    }
+
+    async fn wrap_for(&self, sites: &Sites, secrets: &[&[u8]]) -> Result<(), Error> {
         let Some(secret) = secrets.first() else { return Ok(()) };
-        for key in &self.keys {
-            let (number, mark) = (number(key), mark(secret));
-            if !kept.has(&number, &mark) {
-                let name = format!("key/{number}/{mark}");
-                sites.create(&name, wrap(secret, &name, key).into()).await?;
+        for name in self.objects_for(&[secret.to_vec()]) {
+            let is_listed = self.state().listed.contains(&name);
+            if let Some(content) = self.content(&name).filter(|_| !is_listed) {
+                match sites.create(&name, content).await {
+                    // Another process wrote the same record, with another nonce.
+                    Ok(()) | Err(Error::Taken { .. }) => {}
+                    Err(error) => return Err(error),
+                }
             }
         }
         Ok(())
     }
 
-    /// Refuses keys that do not open the newest backup: what is written with them could not be used beside it.
-    async fn check(&self, sites: &Sites) -> Result<(), Error> {
-        let (there, _) = sites.answering().await?;
-        let Some(newest) = there.list("backup", "").await?.pop() else { return Ok(()) };
-        // The length of its summary comes first, and then the summary, sealed.
-        let head = sites.read_range(&newest.name, 4..8).await?;
-        match head.map(|head| hex(&head)) {
-            Some(head) if !self.keys.iter().any(|key| number(key) == head) => {
-                Err(Error::Refused(format!(
-                    "the newest backup, {}, has the key {head}, which is not known here: give it as it was printed",
-                    newest.name
-                )))
-            }
-            _ => Ok(()),
-        }
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What closes and opens the objects of this place.
+    /// Encrypts and decrypts with these keys, including those that are added later.
     pub fn seal(&self) -> Seal {
-        let (first, others) = self.keys.split_first().expect("there is a key");
-        others.iter().fold(Seal::new(first), Seal::and)
+        self.seal.clone()
     }
 
-    /// The keys as text, to be printed and kept where no node is. Notes that people have them.
+    /// The generation of the key that encrypts; 0 for a format 1 key.
+    pub fn generation(&self) -> u32 {
+        self.seal.keys().first().map_or(0, generation)
+    }
+
+    /// The number of the key that encrypts.
+    pub fn number(&self) -> String {
+        self.seal.keys().first().map(number).unwrap_or_default()
+    }
+
+    /// Checks that the repositories, as last seen, have no newer key than these. Makes no request.
     ///
     /// # Errors
-    /// That cannot be noted.
-    pub async fn export(&self, sites: &Sites) -> Result<String, Error> {
-        for key in &self.keys {
-            sites
-                .create(&format!("key/{}/{PEOPLE}", number(key)), Bytes::from_static(b"\n"))
-                .await?;
+    /// They have one, so their newest data cannot be read.
+    pub fn require_newest(&self) -> Result<(), Error> {
+        let (own, newest) = (self.seal.keys(), self.generation());
+        let own: Vec<_> = own.iter().map(number).collect();
+        let state = self.state();
+        let objects = || state.listed.iter().filter_map(|name| parse(name));
+        // A record without a wrapping is left from an interrupted rotation.
+        let is_wrapped = |key: &str| {
+            objects().any(|(of, object)| of == key && matches!(object, KeyObject::Wrapping(_)))
+        };
+        let newer = objects().filter_map(|(key, object)| match object {
+            KeyObject::Record(generation) if generation > newest && is_wrapped(key) => Some(key),
+            _ => None,
+        });
+        let mut missing = newer.chain(state.needed.iter().map(String::as_str));
+        match missing.find(|key| own.iter().all(|own| own != key)) {
+            None => Ok(()),
+            Some(key) => Err(Error::Refused(format!(
+                "the backups have a newer encryption key ({key}) that is not available here, so nothing written since the \
+                 key rotation or the change of the secret can be read. Hint: use the current secret, or the current \
+                 output of `hactl backup key` as --key-file or key_file"
+            ))),
         }
-        Ok(self.keys.iter().map(written).collect::<Vec<_>>().join("\n\n"))
     }
 
-    /// Whether people have been given all keys. Until then the loss of all nodes is the loss of all backups.
+    pub(crate) fn require_any(&self) -> Result<(), Error> {
+        if !self.is_empty() {
+            return Ok(());
+        }
+        let why = if self.has_listed_keys() {
+            "these backups have a key that the secret of this control plane does not open: give the current or the \
+             earlier secret, or the key as it was printed by --key-file. A restored cluster goes on with them after \
+             `hactl backup resume --key-file FILE`"
+        } else {
+            "the repositories have no encryption key of this cluster. Hint: check that they are mounted and that \
+             `address` is right, or give the printed key with --key-file"
+        };
+        Err(Error::Refused(why.to_owned()))
+    }
+
+    /// All keys as text, newest first. Records in the repositories that they were printed.
     ///
     /// # Errors
-    /// No site says so.
-    pub async fn are_exported(&self, sites: &Sites) -> Result<bool, Error> {
-        let kept = Kept::read(sites).await?;
-        Ok(self.keys.iter().all(|key| kept.has(&number(key), PEOPLE)))
+    /// That cannot be recorded.
+    pub async fn export(&self, sites: &Sites) -> Result<String, Error> {
+        let keys = self.seal.keys();
+        for key in &keys {
+            match sites.create(&printed_name(key), Bytes::from_static(b"\n")).await {
+                // Only the name of the marker matters.
+                Ok(()) | Err(Error::Taken { .. }) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(keys.iter().map(paper::written).collect::<Vec<_>>().join("\n\n"))
     }
+
+    /// Whether all keys have been printed. Until then the loss of all nodes is the loss of the backups.
+    ///
+    /// # Errors
+    /// No repository answers.
+    pub async fn are_exported(&self, sites: &Sites) -> Result<bool, Error> {
+        let listed = sites.available().list(FOLDER, "").await?;
+        let is_printed = |key: &Key| listed.iter().any(|object| object.name == printed_name(key));
+        Ok(self.seal.keys().iter().all(is_printed))
+    }
+
+    /// Whether this is a good copy of an object under `key/`; `None` if these keys cannot tell.
+    pub(crate) fn is_intact(&self, name: &str, content: &[u8]) -> Option<bool> {
+        match parse(name)? {
+            (_, KeyObject::Printed) => Some(true),
+            (key, KeyObject::Record(_)) => {
+                self.key(key).map(|_| self.open_record(name, content).is_some())
+            }
+            (_, KeyObject::Wrapping(of)) => {
+                self.secret(of).map(|secret| wrapping::unwrap(&secret, name, content).is_some())
+            }
+        }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.count() == 0
+    }
+
+    pub(crate) fn count(&self) -> usize {
+        self.seal.keys().len()
+    }
+
+    /// Whether any repository has a wrapped key, for whichever secret.
+    pub(crate) fn has_listed_keys(&self) -> bool {
+        let is_wrapping = |name: &String| matches!(parse(name), Some((_, KeyObject::Wrapping(_))));
+        self.state().listed.iter().any(is_wrapping)
+    }
+
+    pub(crate) fn unsigned(&self) -> BTreeSet<String> {
+        self.state().unsigned.clone()
+    }
+
+    /// Returns whether the policy has changed.
+    pub(crate) fn set_policy(&self, policy: SecretPolicy) -> bool {
+        let mut state = self.state();
+        let has_changed = state.policy != policy;
+        state.policy = policy;
+        has_changed
+    }
+
+    /// Whether this process maintains the objects under `key/`.
+    pub(crate) fn is_writer(&self) -> bool {
+        !self.state().policy.wrapping.is_empty()
+    }
+
+    fn key(&self, wanted: &str) -> Option<Key> {
+        self.seal.keys().into_iter().find(|key| number(key) == wanted)
+    }
+
+    fn secret(&self, wanted: &str) -> Option<Vec<u8>> {
+        self.state().policy.opening.iter().find(|secret| mark(secret) == wanted).cloned()
+    }
+
+    /// Notes names that exist under `key/`.
+    pub(crate) fn note_listed(&self, names: &[String]) {
+        self.state().listed.extend(names.iter().cloned());
+    }
+
+    /// Notes keys that objects needed. Numbers that no repository lists come from damaged objects.
+    pub(crate) fn note_needed(&self, numbers: &[[u8; 4]]) {
+        let mut state = self.state();
+        for key in numbers.iter().map(|number| hex(number)) {
+            if state.listed.iter().filter_map(|name| parse(name)).any(|(of, _)| of == key) {
+                state.needed.insert(key);
+            }
+        }
+        self.seal.mark_searched(numbers);
+    }
+
+    /// Whether this object is the wrapping of a key that is still missing, for one of the secrets.
+    pub(crate) fn can_learn_from(&self, name: &str) -> bool {
+        let Some((key, KeyObject::Wrapping(of))) = parse(name) else { return false };
+        self.key(key).is_none() && self.secret(of).is_some()
+    }
+
+    /// The key in a wrapping; `None` if that is damaged.
+    pub(crate) fn unwrap(&self, name: &str, content: &[u8]) -> Option<Key> {
+        let (_, KeyObject::Wrapping(of)) = parse(name)? else { return None };
+        wrapping::unwrap(&self.secret(of)?, name, content)
+    }
+
+    fn open_record(&self, name: &str, content: &[u8]) -> Option<Record> {
+        read_record(&self.key(parse(name)?.0)?, content)
+    }
+
+    /// Adds a key together with its record, so that no reader sees the key without the exemptions that come with it.
+    pub(crate) fn add(&self, key: &Key, record: Option<&[u8]>) {
+        let record = record.and_then(|content| read_record(key, content)).unwrap_or_default();
+        self.state().unsigned.extend(record.unsigned);
+        self.seal.add(key);
+    }
+
+    /// Adds the keys of `other`.
+    pub(crate) fn merge(&self, other: &Self) {
+        let unsigned = other.unsigned();
+        self.state().unsigned.extend(unsigned);
+        other.seal.keys().iter().for_each(|key| self.seal.add(key));
+    }
+
+    /// Creates the first key. `Sites` stores it before anything that is encrypted with it.
+    pub(crate) async fn create_first(&self, sites: &Sites) -> Result<(), Error> {
+        // Every repository has to answer: one that does not may have the key.
+        if !sites.list("backup", "").await?.is_empty() {
+            return self.require_any();
+        }
+        self.adopt(material::first_key()?, sites).await
+    }
+
+    /// Creates the next key. `Sites` stores it before anything that is encrypted with it.
+    pub(crate) async fn create_next(&self, sites: &Sites) -> Result<(), Error> {
+        let secret = self.state().policy.wrapping.first().cloned();
+        let (Some(newest), Some(secret)) = (self.seal.keys().first().copied(), secret) else {
+            return Err(Error::Refused(
+                "only a member of the cluster can rotate its key".to_owned(),
+            ));
+        };
+        self.adopt(material::next_key(&newest, &secret), sites).await
+    }
+
+    async fn adopt(&self, key: Key, sites: &Sites) -> Result<(), Error> {
+        let mut unsigned = BTreeSet::new();
+        if self.generation() == 0 {
+            // From now on signatures are required. Existing objects are listed instead of rewritten, which also works
+            // for a repository that is unreachable now.
+            unsigned.extend(sites.id_digests().await?);
+            unsigned.extend(crate::log::history_digests(&sites.available()).await?);
+        }
+        let mut state = self.state();
+        state.unsigned.extend(unsigned);
+        state.created.push(key);
+        self.seal.add(&key);
+        Ok(())
+    }
+
+    /// Whether a retired secret could unwrap the key that encrypts.
+    pub(crate) fn is_exposed(&self) -> bool {
+        let Some(newest) = self.seal.keys().first().copied() else { return false };
+        let state = self.state();
+        state.policy.retired.iter().any(|of| state.listed.contains(&wrapping_name(&newest, of)))
+    }
+
+    /// The objects that every repository must have, in the order in which they are written.
+    pub(crate) fn required_objects(&self) -> Vec<String> {
+        let secrets = self.state().policy.wrapping.clone();
+        self.objects_for(&secrets)
+    }
+
+    fn objects_for(&self, secrets: &[Vec<u8>]) -> Vec<String> {
+        let (mut names, created) = (Vec::new(), self.state().created.clone());
+        for key in self.seal.keys().iter().rev() {
+            // A node that has not heard yet that a change of the secret is complete must not wrap another's new key for
+            // the old secret. Its own new key has to be readable by nodes that only have the old one.
+            let count = if created.contains(key) { secrets.len() } else { 1 };
+            names.extend(record_name(key));
+            names
+                .extend(secrets.iter().take(count).map(|secret| wrapping_name(key, &mark(secret))));
+        }
+        names
+    }
+
+    /// The content of a record or a wrapping.
+    pub(crate) fn content(&self, name: &str) -> Option<Bytes> {
+        let (key, object) = parse(name)?;
+        let key = self.key(key)?;
+        match object {
+            KeyObject::Wrapping(of) => Some(wrapping::wrap(&self.secret(of)?, name, &key).into()),
+            KeyObject::Record(_) => {
+                let record = serde_json::to_vec(&Record { unsigned: self.unsigned() }).ok()?;
+                Some(Seal::new(&key).close(name, &record).into())
+            }
+            KeyObject::Printed => None,
+        }
+    }
+
+    /// Whether this object is a wrapping that should be removed. It stays until its key is known here, and with it wrapped
+    /// for the current secret, and until the key has been rotated: it is the evidence that a rotation is due.
+    pub(crate) fn is_obsolete(&self, name: &str) -> bool {
+        let Some((key, KeyObject::Wrapping(of))) = parse(name) else { return false };
+        let is_obsolete = self.state().policy.obsolete.contains(of);
+        is_obsolete && self.key(key).is_some() && !self.is_exposed()
+    }
+}
+
+fn read_record(key: &Key, content: &[u8]) -> Option<Record> {
+    let plain = Seal::new(key).open(&record_name(key)?, content, RECORD_BYTES_MAX).ok()?;
+    serde_json::from_slice(&plain).ok()
 }
 
 #[cfg(test)]
@@ -303,59 +444,22 @@ mod tests {
     const OLD: &[u8] = b"the old secret";
     const NEW: &[u8] = b"the new secret";
 
-    #[test]
-    fn all_keys_that_were_printed_are_read_again() {
-        let keys = [[7; 32], [8; 32]];
-        let paper = keys.each_ref().map(written);
-        assert_eq!(all_typed(&paper.join("\n\n")).unwrap(), keys);
-        assert_eq!(all_typed(&paper[0]).unwrap(), keys[..1]);
-        assert!(all_typed("").unwrap_err().contains("it has 0 letters"));
-        assert!(all_typed(&(paper.concat() + "7")).unwrap_err().contains("129 letters"));
-    }
-
-    #[test]
-    fn a_key_on_paper_is_read_again_and_mistakes_are_found() {
-        let key: [u8; 32] = std::array::from_fn(|at| (at * 37 + 11) as u8);
-        let paper = written(&key);
-        assert_eq!(paper.lines().count(), 4);
-        assert!(paper.lines().all(|row| row.len() == 19), "{paper}");
-        assert_eq!(typed(&paper), Ok(key));
-        let sloppy = paper.to_lowercase().replace(' ', "-").replace('0', "o").replace('1', "l");
-        assert_eq!(typed(&sloppy), Ok(key));
-        let signs: Vec<char> = paper.chars().collect();
-        for (at, sign) in signs.iter().enumerate().filter(|(_, sign)| !sign.is_whitespace()) {
-            let mut wrong = signs.clone();
-            wrong[at] = if *sign == '7' { '8' } else { '7' };
-            let why = typed(&wrong.iter().collect::<String>()).unwrap_err();
-            assert_eq!(why, format!("row {} has a mistake", at / 20 + 1));
-        }
-        let rows: Vec<_> = paper.lines().collect();
-        assert!(typed(&[rows[1], rows[0], rows[2], rows[3]].join("\n")).is_err());
-        let mut other = key;
-        other[0] ^= 1;
-        let mixed = written(&other).lines().next().unwrap().to_owned() + &rows[1..].concat();
-        assert_eq!(typed(&mixed).unwrap_err(), "row 4 has a mistake");
-        assert!(typed("abc").unwrap_err().contains("3 letters"));
-        assert!(typed("abu").unwrap_err().contains("`u`"));
-    }
-
     #[tokio::test]
-    async fn a_new_secret_opens_what_the_old_one_did() {
+    async fn reading_never_writes() {
         let dir = tempfile::tempdir().unwrap();
         let sites = Sites::directory(dir.path()).unwrap();
-        let keys = Keys::open(&sites, &[OLD]).await.unwrap();
-        let sealed = keys.seal().close("backup/1", b"plain");
-        let backup = [&[0; 4], &sealed[..]].concat();
-        sites.create("backup/1", backup.into()).await.unwrap();
-        let refusal = Keys::open(&sites, &[NEW]).await.unwrap_err().to_string();
+        let refusal = Keys::read(&sites, &[OLD]).await.unwrap_err().to_string();
+        assert!(refusal.contains("no encryption key"), "{refusal}");
+        assert_eq!(sites.list("", "").await.unwrap(), []);
+        let sealed = Keys::open(&sites, &[OLD]).await.unwrap().seal().close("a", b"plain");
+        let keys = Keys::read(&sites, &[NEW, OLD]).await.unwrap();
+        assert_eq!(keys.seal().open("a", &sealed, 10).unwrap(), b"plain");
+        let refusal = Keys::read(&sites, &[NEW]).await.unwrap_err().to_string();
         assert!(refusal.contains("earlier secret"), "{refusal}");
-        Keys::open(&sites, &[NEW, OLD]).await.unwrap();
-        let now = Keys::open(&sites, &[NEW]).await.unwrap();
-        assert_eq!(now.seal().open("backup/1", &sealed, 10).unwrap(), b"plain");
     }
 
     #[tokio::test]
-    async fn people_open_it_without_any_secret() {
+    async fn a_printed_key_needs_no_secret() {
         let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let sites = Sites::directory(dir.path()).unwrap();
         let keys = Keys::open(&sites, &[OLD]).await.unwrap();
@@ -363,21 +467,14 @@ mod tests {
         let paper = keys.export(&sites).await.unwrap();
         assert!(keys.are_exported(&sites).await.unwrap());
         let sealed = keys.seal().close("backup/1", b"plain");
-        let backup = Bytes::from([&[0; 4], &sealed[..]].concat());
-        sites.create("backup/1", backup.clone()).await.unwrap();
         let again = Keys::typed(&sites, &paper, &[]).await.unwrap();
         assert_eq!(again.seal().open("backup/1", &sealed, 10).unwrap(), b"plain");
         Keys::typed(&sites, &paper, &[NEW]).await.unwrap();
-        Keys::open(&sites, &[NEW]).await.unwrap();
+        Keys::read(&sites, &[NEW]).await.unwrap();
 
         let elsewhere = Sites::directory(other.path()).unwrap();
-        let foreign = Keys::open(&elsewhere, &[OLD]).await.unwrap();
+        Keys::open(&elsewhere, &[OLD]).await.unwrap();
         let refusal = Keys::typed(&elsewhere, &paper, &[]).await.unwrap_err().to_string();
         assert!(refusal.starts_with("this is the key"), "{refusal}");
-        // A backup of another key is there, as after a copy of objects from one place to another.
-        elsewhere.create("backup/2", backup).await.unwrap();
-        let refusal = Keys::open(&elsewhere, &[OLD]).await.unwrap_err().to_string();
-        assert!(refusal.contains("newest backup, backup/2"), "{refusal}");
-        drop(foreign);
     }
 }

@@ -26,11 +26,11 @@ mod ship;
 mod simulation;
 
 pub use fill::{Mark, fill};
-pub use gather::Gatherer;
+pub use gather::*;
 pub use idle::IDLE_UPLOAD_INTERVAL;
 pub(crate) use idle::IdleScanner;
 pub use piece::{FOLDER_BYTES, Piece, SLICE_BYTES};
-pub use reach::Reach;
+pub use reach::*;
 pub(crate) use record::durable_end;
 pub use ship::{Gap, Shipper, Source, now};
 
@@ -39,12 +39,15 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use quorate_domain::types::{Lsn, Timeline};
 use quorate_postgres::history::History;
+use tracing::warn;
 
-use crate::{Error, Sites};
+use crate::keys::control::unsigned_digest;
+use crate::{Error, Keys, Object, Sites};
 
-/// Where histories are. They are not sealed: they say nothing but numbers, and whoever looks for what is lost is glad
-/// of them.
+/// The folder of timeline histories. They are signed but not encrypted: they hold only numbers, which help in a disaster.
 const HISTORIES: &str = "timeline";
+/// Begins the last line of a signed history. PostgreSQL and versions that do not sign take it for a comment.
+const SIGNATURE: &str = "# signature: ";
 
 fn history_name(timeline: Timeline) -> String {
     format!("{HISTORIES}/{:08X}", timeline.0)
@@ -56,12 +59,79 @@ async fn pieces(sites: &Sites, folder: &str) -> Result<Vec<Piece>, Error> {
     Ok(all.iter().filter_map(|object| Piece::parse(&object.name)).collect())
 }
 
-/// The text of the history of a timeline.
+/// The history file of a timeline, as PostgreSQL reads it.
 ///
 /// # Errors
-/// It is not known whether the sites have it.
+/// It is not known whether the repositories have it, or no copy is authentic.
 pub async fn history_text(sites: &Sites, timeline: Timeline) -> Result<Option<Bytes>, Error> {
-    sites.read(&history_name(timeline)).await
+    let name = history_name(timeline);
+    sites.read_as(&name, None, |object| open_history(sites, &name, &object)).await
+}
+
+/// The history file in an object under `timeline/`.
+///
+/// # Errors
+/// The object is damaged or forged.
+pub fn open_history(sites: &Sites, name: &str, object: &[u8]) -> Result<Bytes, Error> {
+    let damaged = |why: &str| Error::Damaged { name: name.to_owned(), why: why.to_owned() };
+    let object = str::from_utf8(object).map_err(|_| damaged("it is not a history file"))?;
+    let lines = object.strip_suffix('\n').ok_or_else(|| damaged("it is truncated"))?;
+    let (text, last) = object.split_at(lines.rfind('\n').map_or(0, |at| at + 1));
+    let (text, signature) = match last.strip_prefix(SIGNATURE) {
+        Some(signature) => (text, signature.strip_suffix('\n')),
+        None => (object, None),
+    };
+    match (sites.keys(), signature) {
+        (Some(keys), Some(signature)) if !keys.verify(name, text.as_bytes(), signature) => {
+            return Err(damaged("its signature does not match"));
+        }
+        (Some(keys), None) if !keys.allows_unsigned(name, text.as_bytes()) => {
+            return Err(damaged("its signature is missing"));
+        }
+        _ => {}
+    }
+    let number = name.rsplit('/').next().and_then(|last| u32::from_str_radix(last, 16).ok());
+    let timeline = Timeline(number.ok_or_else(|| damaged("its name is not a timeline ID"))?);
+    History::parse(timeline, text).map_err(|error| damaged(&error.to_string()))?;
+    Ok(Bytes::copy_from_slice(text.as_bytes()))
+}
+
+/// The object under `timeline/` for a history.
+pub fn signed_history(sites: &Sites, history: &History) -> Bytes {
+    let text = history.render();
+    let signature = |keys: &Keys| keys.sign(&history_name(history.timeline), text.as_bytes());
+    match sites.keys().map(signature) {
+        Some(signature) => format!("{text}{SIGNATURE}{signature}\n").into(),
+        None => text.into(),
+    }
+}
+
+/// Stores the history of the primary's timeline, unless it is there. Replaces one that is damaged or forged.
+async fn write_history(sites: &Sites, own: &History) -> Result<(), Error> {
+    let (name, object) = (history_name(own.timeline), signed_history(sites, own));
+    // The reasons are free text, and may differ between members.
+    let ends = |of: &History| of.entries.iter().map(|e| (e.timeline, e.end)).collect::<Vec<_>>();
+    match history(sites, own.timeline).await {
+        Ok(Some(stored)) if ends(&stored) == ends(own) => Ok(()),
+        Ok(_) => sites.create(&name, object).await,
+        Err(error @ Error::Damaged { .. }) => {
+            warn!(%error, "replacing the timeline history in the repositories");
+            sites.overwrite(&name, &object).await
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// Digests of all intact histories, for the record of the first format 2 key.
+pub(crate) async fn history_digests(sites: &Sites) -> Result<Vec<String>, Error> {
+    let mut digests = Vec::new();
+    for Object { name, .. } in sites.list(HISTORIES, "").await? {
+        match sites.read_as(&name, None, |object| open_history(sites, &name, &object)).await {
+            Err(Error::Damaged { .. }) => {}
+            text => digests.extend(text?.map(|text| unsigned_digest(&name, &text))),
+        }
+    }
+    Ok(digests)
 }
 
 /// The history of a timeline; `None` if the sites have none, as of the first timeline of a cluster.
@@ -123,6 +193,7 @@ mod tests {
     use std::os::unix::fs::FileExt as _;
     use std::path::Path;
 
+    use quorate_postgres::os_user::OsUser;
     use quorate_postgres::wal::Segment;
 
     use super::*;
@@ -153,12 +224,16 @@ mod tests {
         }
     }
 
+    fn user() -> OsUser {
+        OsUser::current().unwrap()
+    }
+
     fn is_by(log: &[u8], by: u32, from: u64) -> bool {
         log.iter().zip(from..).all(|(found, lsn)| *found == byte(by, lsn))
     }
 
     async fn shipper(sites: &Sites, wal: &Path, timeline: u32, flushed: u64) -> Shipper {
-        let source = Source { wal: wal.to_owned(), segment_bytes: MIB };
+        let source = Source { wal: wal.to_owned(), segment_bytes: MIB, user: user() };
         let (seal, timeline) = (Seal::new(&[7; 32]), Timeline(timeline));
         let mut shipper =
             Shipper::begin(sites.clone(), seal, source, timeline, Lsn(flushed)).await.unwrap();
@@ -178,7 +253,7 @@ mod tests {
         let unreadable = Segment { timeline: Timeline(1), number: 2 }.file_name(MIB);
         let unreadable = other.path().join(unreadable);
         std::fs::create_dir(&unreadable).unwrap();
-        let source = Source { wal: other.path().to_owned(), segment_bytes: MIB };
+        let source = Source { wal: other.path().to_owned(), segment_bytes: MIB, user: user() };
         assert!(!fill((&sites, &seal), &source, None, None, reached).await.unwrap());
         let fills = async || fill((&sites, &seal), &source, Some(reached), None, reached).await;
         assert!(!fills().await.unwrap(), "what it could not send is kept");

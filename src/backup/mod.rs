@@ -16,6 +16,8 @@
 //!   sites      all places as one: written everywhere, read from any, healed from each other
 //!   keys       the key of a place: wrapped for a secret, and readable by people
 //!   seal       compressed and encrypted, and back
+//!   files      opens files under PGDATA as PostgreSQL's user
+//!   member_state  the repositories and keys that a member remembers
 //!   mutant     rules that simulations leave out
 //! ```
 
@@ -25,9 +27,11 @@
 pub mod base;
 mod error;
 pub mod export;
+pub mod files;
 pub mod keep;
 mod keys;
 pub mod log;
+mod member_state;
 mod mutant;
 pub mod restore;
 pub mod retention;

@@ -1,25 +1,66 @@
 //! What is written is compressed and encrypted, and bound to its name: an object that was renamed does not open.
 
 use std::cell::RefCell;
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::io::Cursor;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use ring::hmac;
 use zstd::bulk::{Compressor, Decompressor};
 
 use crate::Error;
+use crate::keys::material::{Key, generation, hex};
 
 /// Level of zstd: the fastest that still compresses well.
 const LEVEL: i32 = 1;
 /// Bytes of a key's number, with which everything begins.
 const NUMBER: usize = 4;
+/// Maximum number of unknown key numbers that are remembered. Damaged objects yield arbitrary ones.
+const UNKNOWN_MAX: usize = 64;
 
-/// Closes and opens what sites keep.
-#[derive(Debug, Clone)]
-pub struct Seal {
-    /// The first closes, all of them open.
-    keys: Arc<[([u8; NUMBER], LessSafeKey)]>,
+/// Encrypts and decrypts the objects of a repository. Clones share their keys, so a rotation reaches all of them.
+#[derive(Clone)]
+pub struct Seal(Arc<Shared>);
+
+#[derive(Default)]
+struct Shared {
+    /// Newest first. The first one encrypts.
+    keys: RwLock<Vec<Entry>>,
+    /// Key numbers that objects named and that are not in `keys`; true once the repository was searched for one.
+    unknown: Mutex<BTreeMap<[u8; NUMBER], bool>>,
+}
+
+#[derive(Clone)]
+struct Entry {
+    key: Key,
+    number: [u8; NUMBER],
+    generation: u32,
+    deriver: hmac::Key,
+}
+
+impl Entry {
+    /// Format 2 derives a key for each object, so the limit of 2^32 random nonces per AES-GCM key does not apply.
+    fn cipher(&self, nonce: &[u8; NONCE_LEN], name: &str) -> LessSafeKey {
+        let key = if self.generation == 0 {
+            UnboundKey::new(&AES_256_GCM, &self.key)
+        } else {
+            let mut context = hmac::Context::with_key(&self.deriver);
+            for part in [b"quorate backup object\0", &nonce[..], name.as_bytes()] {
+                context.update(part);
+            }
+            UnboundKey::new(&AES_256_GCM, context.sign().as_ref())
+        };
+        LessSafeKey::new(key.expect("a key of AES-256 has 32 bytes"))
+    }
+}
+
+impl std::fmt::Debug for Seal {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let numbers: Vec<_> = self.entries().iter().map(|entry| hex(&entry.number)).collect();
+        write!(f, "Seal({})", numbers.join(", "))
+    }
 }
 
 // Their memory is a megabyte, and costs more than the work on a small block.
@@ -40,21 +81,63 @@ fn with<T, R>(
     })
 }
 
-fn cipher(key: &[u8; 32]) -> ([u8; NUMBER], LessSafeKey) {
-    let cipher = UnboundKey::new(&AES_256_GCM, key).expect("a key of AES-256 has 32 bytes");
-    (Seal::number(key), LessSafeKey::new(cipher))
-}
-
 impl Seal {
     /// With this key.
     pub fn new(key: &[u8; 32]) -> Self {
-        Self { keys: Arc::new([cipher(key)]) }
+        let seal = Self::empty();
+        seal.add(key);
+        seal
     }
 
-    /// Opens also what was closed with this key.
-    #[must_use]
-    pub fn and(self, key: &[u8; 32]) -> Self {
-        Self { keys: self.keys.iter().cloned().chain([cipher(key)]).collect() }
+    /// Without a key yet. It must get one before it encrypts.
+    pub(crate) fn empty() -> Self {
+        Self(Arc::default())
+    }
+
+    /// Adds a key. The highest generation encrypts, and within a generation the lowest number.
+    pub(crate) fn add(&self, key: &Key) {
+        let mut keys = self.0.keys.write().unwrap_or_else(PoisonError::into_inner);
+        if keys.iter().all(|entry| entry.key != *key) {
+            let deriver = hmac::Key::new(hmac::HMAC_SHA256, key);
+            let (number, generation) = (Self::number(key), generation(key));
+            keys.push(Entry { key: *key, number, generation, deriver });
+            keys.sort_by_key(|entry| (Reverse(entry.generation), entry.number));
+        }
+    }
+
+    fn entries(&self) -> RwLockReadGuard<'_, Vec<Entry>> {
+        self.0.keys.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// All keys, newest first.
+    pub(crate) fn keys(&self) -> Vec<Key> {
+        self.entries().iter().map(|entry| entry.key).collect()
+    }
+
+    fn unknown(&self) -> MutexGuard<'_, BTreeMap<[u8; NUMBER], bool>> {
+        self.0.unknown.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Numbers of keys that were needed to open an object, and that nobody has searched for yet.
+    pub(crate) fn wanted_keys(&self) -> Vec<[u8; NUMBER]> {
+        self.unknown().iter().filter(|(_, searched)| !**searched).map(|(key, _)| *key).collect()
+    }
+
+    /// Records that the repository was searched for these keys.
+    pub(crate) fn mark_searched(&self, numbers: &[[u8; NUMBER]]) {
+        self.unknown().extend(numbers.iter().map(|number| (*number, true)));
+    }
+
+    fn entry(&self, number: [u8; NUMBER]) -> Option<Entry> {
+        let entry = self.entries().iter().find(|entry| entry.number == number).cloned();
+        if entry.is_none() {
+            let mut unknown = self.unknown();
+            if unknown.len() >= UNKNOWN_MAX {
+                unknown.clear();
+            }
+            unknown.entry(number).or_default();
+        }
+        entry
     }
 
     /// The number of a key, which everything begins with that was closed with it.
@@ -71,7 +154,8 @@ impl Seal {
     pub fn close(&self, name: &str, plain: &[u8]) -> Vec<u8> {
         let mut nonce = [0; NONCE_LEN];
         getrandom::fill(&mut nonce).expect("the system has random numbers");
-        let (number, key) = &self.keys[0];
+        let newest = self.entries().first().cloned().expect("an open repository has a key");
+        let (number, key) = (newest.number, newest.cipher(&nonce, name));
         let most = zstd::zstd_safe::compress_bound(plain.len());
         let mut sealed = Vec::with_capacity(NUMBER + NONCE_LEN + most + AES_256_GCM.tag_len());
         sealed.extend(number);
@@ -98,8 +182,11 @@ impl Seal {
         let short = || damaged("it is too short");
         let (number, rest) = sealed.split_first_chunk::<NUMBER>().ok_or_else(short)?;
         let (nonce, rest) = rest.split_first_chunk::<NONCE_LEN>().ok_or_else(short)?;
-        let key = self.keys.iter().find(|(known, _)| known == number);
-        let (_, key) = key.ok_or_else(|| damaged("another key wrote it, or it has changed"))?;
+        let Some(entry) = self.entry(*number) else {
+            let number = hex(number);
+            return Err(damaged(&format!("another key wrote it ({number}), or it has changed")));
+        };
+        let key = entry.cipher(nonce, name);
         let (unique, about) = (Nonce::assume_unique_for_key(*nonce), Aad::from(name.as_bytes()));
         let mut rest = rest.to_vec();
         let packed = key.open_in_place(unique, about, &mut rest);
@@ -131,8 +218,37 @@ mod tests {
         assert!(seal.open("a", &sealed[..5], 10).is_err());
         assert!(seal.open("a", &sealed[..50], 10).is_err());
         assert_eq!(seal.open("a", &seal.close("a", b""), 0).unwrap(), b"");
-        let both = Seal::new(&[8; 32]).and(&[7; 32]);
-        assert_eq!(both.open("a", &sealed, plain.len()).unwrap(), plain);
-        assert!(seal.open("a", &both.close("a", b"x"), 10).is_err(), "the first key closes");
+    }
+
+    #[test]
+    fn the_newest_generation_encrypts_in_every_clone() {
+        let (old, new) = ([7; 32], crate::keys::material::next_key(&[7; 32], b"secret"));
+        let seal = Seal::new(&old);
+        let (clone, before) = (seal.clone(), seal.close("a", b"before"));
+        seal.add(&new);
+        seal.add(&[9; 32]);
+        let after = clone.close("a", b"after");
+        assert_eq!(clone.open("a", &before, 10).unwrap(), b"before");
+        assert_eq!(Seal::new(&new).open("a", &after, 10).unwrap(), b"after");
+        assert!(Seal::new(&new).open("b", &after, 10).is_err());
+        assert!(Seal::new(&old).open("a", &after, 10).is_err());
+    }
+
+    /// Follows docs/backup-format.md, without the code above.
+    #[test]
+    fn format_2_uses_a_key_derived_for_the_object() {
+        let key = crate::keys::material::next_key(&[7; 32], b"secret");
+        let sealed = Seal::new(&key).close("wal/x", b"plain");
+        let decrypt = |key: &[u8]| {
+            let cipher = LessSafeKey::new(UnboundKey::new(&AES_256_GCM, key).unwrap());
+            let nonce = Nonce::try_assume_unique_for_key(&sealed[4..16]).unwrap();
+            let mut rest = sealed[16..].to_vec();
+            let packed = cipher.open_in_place(nonce, Aad::from("wal/x"), &mut rest).ok()?;
+            zstd::decode_all(&*packed).ok()
+        };
+        let input = [b"quorate backup object\0", &sealed[4..16], b"wal/x"].concat();
+        let derived = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), &input);
+        assert_eq!(decrypt(derived.as_ref()).unwrap(), b"plain");
+        assert_eq!(decrypt(&key), None);
     }
 }

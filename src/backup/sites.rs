@@ -201,7 +201,7 @@ impl Sites {
 
     /// Whether a site is left alone, if others suffice.
     fn rests(&self, site: &Site) -> bool {
-        site.rests() || self.hurried && site.is_late()
+        site.rests() || self.hurried && site.is_late() || self.rejected(site).is_some()
     }
 
     /// Whether a question does without this site.
@@ -272,7 +272,7 @@ impl Sites {
     pub fn health(&self) -> Vec<Health> {
         let health = |site: &Site| Health {
             site: site.address().to_owned(),
-            why: site.why(),
+            why: self.rejected(site).map(|trouble| trouble.why).or_else(|| site.why()),
             lacks: site.lacking_count().0,
         };
         self.sites.iter().map(health).collect()
@@ -411,6 +411,7 @@ impl Sites {
         let mut tries = Tries::new(self.patience);
         loop {
             let (mut lacking, mut damaged, mut failed) = (Vec::new(), None, Vec::new());
+            let key_count = self.keys().map_or(0, crate::Keys::count);
             // Those that work first.
             let (awake, resting): (Vec<_>, Vec<_>) =
                 self.sites.iter().partition(|site| !self.rests(site));
@@ -418,9 +419,10 @@ impl Sites {
                 if self.spares(site) && !lacking.is_empty() {
                     continue;
                 }
-                let answer = match self.is_skipped(site) {
-                    true => Err(Self::silent(site)),
-                    false => site.get(full, requested.clone()).await,
+                let answer = match self.rejected(site) {
+                    Some(trouble) => Err(trouble),
+                    None if self.is_skipped(site) => Err(Self::silent(site)),
+                    None => site.get(full, requested.clone()).await,
                 };
                 match answer {
                     Ok(Some(content)) => match whole(content) {
@@ -442,6 +444,9 @@ impl Sites {
                         failed.push((site, trouble));
                     }
                 }
+            }
+            if damaged.is_some() && self.learn_keys(key_count).await {
+                continue;
             }
             let lasting = failed
                 .iter()
@@ -538,7 +543,11 @@ impl Sites {
             match self.rests(site) {
                 _ if !may(site) => Ok(()),
                 true => Err(Trouble::new(Cause::Lasting, Self::silent(site).why)),
-                false => site.remove(names).await,
+                false => {
+                    let at = self.sites.iter().position(|other| std::ptr::eq(other, site));
+                    self.admit(at.expect("it is one of these repositories")).await?;
+                    site.remove(names).await
+                }
             }
         });
         gone.await.map(drop)
@@ -553,6 +562,9 @@ impl Sites {
         let until = |site: &'a Site| async move {
             let mut tries = Tries::new(self.patience);
             loop {
+                if let Some(trouble) = self.rejected(site) {
+                    return Err(Self::failed(site, &trouble));
+                }
                 if self.spares(site) || self.is_skipped(site) {
                     return Err(Self::failed(site, &Self::silent(site)));
                 }
@@ -560,7 +572,7 @@ impl Sites {
                     Ok(answer) => return Ok(answer),
                     Err(_) if self.spares(site) => {}
                     Err(trouble)
-                        if trouble.cause == Cause::Lasting
+                        if matches!(trouble.cause, Cause::Lasting | Cause::Foreign)
                             || self.is_down(site)
                             || !tries.again().await =>
                     {
@@ -588,7 +600,7 @@ impl Sites {
             let answers = self.each(1, requests).await;
             let (mut places, mut errors, mut lasting) = (Vec::new(), Vec::new(), true);
             for (site, answer) in self.sites.iter().zip(answers) {
-                match answer {
+                match self.rejected(site).map_or(answer, Err) {
                     Ok(_) => places.push(site.place().clone()),
                     Err(trouble) => {
                         lasting &= trouble.cause == Cause::Lasting;

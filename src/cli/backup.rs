@@ -4,6 +4,7 @@
 //! may be what was lost.
 
 mod export;
+mod accept;
 mod key;
 mod list;
 mod retention;
@@ -15,8 +16,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use quorate_backup::Sites;
 use quorate_backup::keep::{self, Place};
-use quorate_backup::{Keys, Sites};
 
 use super::failure::Failure;
 use super::output::{self, Format, bytes};
@@ -67,6 +68,10 @@ enum Order {
     ExportWal(export::ExportWalArgs),
     /// Print the key that opens the backups, to be kept where no node is
     Key,
+    /// Encrypt new backups and WAL with a new key, which earlier printed keys do not open
+    RotateKey(key::RotateArgs),
+    /// Use an empty or different location in place of the repository that was there, on all members
+    AcceptRepository(accept::AcceptArgs),
     /// Have a cluster that was restored into a new control plane go on with the backups of the lost one
     Resume(ResumeArgs),
 }
@@ -103,6 +108,8 @@ pub(super) struct Known {
     pub(super) node: Option<Config>,
     pub(super) secrets: Vec<String>,
     pub(super) key: Option<String>,
+    /// Whether `--key-file` was given: that key is then used alone, which lets an operator test it.
+    is_key_explicit: bool,
 }
 
 pub(super) fn failed(error: impl std::fmt::Display) -> Failure {
@@ -170,7 +177,15 @@ impl File {
             Some(index) => sites.only(index).map_err(failed)?,
             None => sites,
         };
-        Ok(Known { backup, sites, repository, node, secrets, key })
+        Ok(Known {
+            backup,
+            sites,
+            repository,
+            node,
+            secrets,
+            key,
+            is_key_explicit: self.key_file.is_some(),
+        })
     }
 }
 
@@ -196,20 +211,35 @@ impl Known {
                     .push((name.clone(), system.rsplit('/').next().unwrap_or_default().to_owned()));
             }
         }
+        // A location that has lost its backups is an error, which `open` reports, and not an empty list.
+        for member in self.members().filter(|m| cluster.is_none_or(|name| name == m.cluster)) {
+            if places.iter().all(|(name, _)| *name != member.cluster) {
+                places.extend(member.known_system().map(|system| (member.cluster, system)));
+            }
+        }
         Ok(places)
     }
 
-    /// Opens one of them.
+    /// The members of this node. There are none where its secret is lost.
+    fn members(&self) -> impl Iterator<Item = keep::Member> {
+        self.node.iter().flat_map(|node| backups::members(node).unwrap_or_default())
+    }
+
+    /// Opens one of them, without writing to it.
     pub(super) async fn open(&self, cluster: &str, system: &str) -> Result<Place, Failure> {
         let (sites, _) = self.sites.answering().await.map_err(failed)?;
         let sites = sites.below(&format!("{cluster}/{system}"));
-        let secrets: Vec<_> = self.secrets.iter().map(String::as_bytes).collect();
-        let keys = match &self.key {
-            Some(key) => Keys::typed(&sites, key, &[]).await,
-            None => Keys::open(&sites, &secrets).await,
+        let secrets = if self.is_key_explicit { &[] } else { &self.secrets[..] };
+        let key = self.key.as_deref();
+        let opened = match self.members().find(|member| member.cluster == cluster) {
+            Some(member) => Place::read_on_node(&member, system, &sites, key, secrets).await,
+            None => Place::read(&sites, key, secrets).await.map(|place| (place, Vec::new())),
         };
-        let keys = keys.map_err(failed)?;
-        Ok(Place { seal: keys.seal(), sites, keys })
+        let (place, wrong) = opened.map_err(failed)?;
+        for warning in wrong.into_iter().chain(place.keys.require_newest().err()) {
+            output::note(&format!("warning: {warning}"))?;
+        }
+        Ok(place)
     }
 }
 
@@ -233,6 +263,8 @@ pub(super) async fn run(
         Order::Expire(args) => retention::expire(args, &known, cluster, format).await,
         Order::Resume(args) => resume::run(args, &known, cluster, format).await,
         Order::Key => key::key(&known, cluster).await,
+        Order::RotateKey(args) => key::rotate(args, &known, cluster, format).await,
+        Order::AcceptRepository(args) => accept::accept(args, &known, cluster, format).await,
     };
     // A failed command can have changed the status too, as a failed test restore does.
     if let Some(node) = &known.node

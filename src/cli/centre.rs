@@ -558,7 +558,7 @@ async fn on_primary(context: &mut Context, here: &Here<'_>) -> Result<(), Failur
 /// Sends what the sites lack of the member's log, as their owner.
 async fn ship(here: &Here<'_>, ours: &str, timeline: Timeline, end: Lsn) -> Result<Sites, Failure> {
     let wal = here.own.data_dir.join("pg_wal");
-    let source = Source { wal, segment_bytes: here.control.segment_bytes };
+    let source = Source { wal, user: here.user.clone(), segment_bytes: here.control.segment_bytes };
     let sites = here.place.sites.claim(here.owner(ours)).await.map_err(failed)?;
     let shipper = Shipper::begin(sites.clone(), here.place.seal.clone(), source, timeline, end);
     let mut shipper = shipper.await.map_err(failed)?;

@@ -317,6 +317,10 @@ impl Chosen {
         of: (&str, &str),
         place: &Place,
     ) -> Result<Self, Failure> {
+        // An outdated key must not pass off older data as the latest.
+        if args.target.target() == Target::Latest {
+            place.keys.require_newest().map_err(failed)?;
+        }
         let backups = Backups::read(&place.sites, &place.seal).await.map_err(failed)?.readable;
         let log = reaches(args, known, of, place).await?;
         let (target, doubted) = (args.target.target(), place.doubted().await);

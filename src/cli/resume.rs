@@ -67,12 +67,13 @@ pub(super) async fn run(
     };
     let place = known.open(&cluster, &system).await?;
     let ours = Owner { control_plane: node.control_plane.clone(), ..before.clone() };
-    let has_key = Keys::open(&place.sites, &secrets).await.is_ok();
+    let has_key = Keys::read(&place.sites, &secrets).await.is_ok();
     let resumed = Resumed { cluster: cluster.clone(), system, from: before.control_plane.clone() };
     if before == ours && has_key {
         let text = || format!("the backups of cluster {cluster} are this control plane's already");
         return output::value(format, &resumed, text);
     }
+    place.keys.require_newest().map_err(failed)?;
     goes_on(&place, &history).await?;
     if args.dry_run {
         let text = || format!("cluster {cluster} would go on with its backups");
@@ -89,7 +90,7 @@ pub(super) async fn run(
         Keys::typed(&place.sites, key, &secrets).await.map_err(failed)?;
     }
     if before != ours {
-        sites.take_over(ours, history.timeline.0).await.map_err(failed)?;
+        place.sites.take_over(ours, history.timeline.0).await.map_err(failed)?;
     }
     output::value(format, &resumed, || {
         format!("cluster {cluster} goes on with its backups, within half a minute")

@@ -88,6 +88,17 @@ pub fn known(config: &Config) -> Result<Vec<Secret>, Problem> {
     Ok(all)
 }
 
+/// The secrets that this node has now, for the backup keys.
+///
+/// # Errors
+/// The file cannot be used.
+pub fn current(config: &Config) -> Result<quorate_backup::keep::Secrets, Problem> {
+    let secrets = Secrets::load(config)?;
+    let text = |secret: &Secret| secret.expose().to_owned();
+    let accepted = secrets.all().into_iter().map(text).collect();
+    Ok(quorate_backup::keep::Secrets { accepted, former: secrets.former.as_ref().map(text) })
+}
+
 impl Secrets {
     /// One alone, as at the first start of a node.
     pub(super) fn first(control_plane: &str, secret: Secret) -> Self {

@@ -180,23 +180,30 @@ impl OsUser {
         if !self.switches {
             return Ok(work());
         }
-        // The change turns it off for the whole process, whose files in `/proc` change their owner.
-        static DUMPABLE: OnceLock<libc::c_int> = OnceLock::new();
-        // SAFETY: plain system call.
-        let dumpable = *DUMPABLE.get_or_init(|| unsafe { libc::prctl(libc::PR_GET_DUMPABLE) });
-        let done = std::thread::scope(|scope| {
+        let _dumpable = KeepDumpable::new();
+        std::thread::scope(|scope| {
             let acting = std::thread::Builder::new().name(format!("files as {}", self.name));
             let done = acting.spawn_scoped(scope, || {
                 self.take_file_rights()?;
                 Ok(work())
             })?;
             done.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-        });
-        if dumpable == 1 {
-            // SAFETY: plain system call. Nobody else may trace us: our user is root throughout.
-            unsafe { libc::prctl(libc::PR_SET_DUMPABLE, 1) };
+        })
+    }
+
+    /// Like [`OsUser::act`], but on the calling thread, which makes it cheap enough for every single file. `work` must not
+    /// start threads or tasks: they would keep this user's rights.
+    ///
+    /// # Errors
+    /// The rights cannot be taken: nothing was done then.
+    pub fn with_file_rights<T>(&self, work: impl FnOnce() -> T) -> std::io::Result<T> {
+        if !self.switches {
+            return Ok(work());
         }
-        done
+        let _dumpable = KeepDumpable::new();
+        let _restore = RestoreFileRights::current()?;
+        self.take_file_rights()?;
+        Ok(work())
     }
 
     /// For this thread alone: the wrappers of the C library may change all threads.
@@ -233,6 +240,57 @@ impl OsUser {
             set("TZ", &tz);
         }
         env
+    }
+}
+
+/// Makes the process dumpable again when dropped. A change of file rights turns that off for the whole process, whose files
+/// in `/proc` then change their owner.
+struct KeepDumpable(bool);
+
+impl KeepDumpable {
+    fn new() -> Self {
+        static DUMPABLE: OnceLock<bool> = OnceLock::new();
+        // SAFETY: plain system call.
+        Self(*DUMPABLE.get_or_init(|| unsafe { libc::prctl(libc::PR_GET_DUMPABLE) } == 1))
+    }
+}
+
+impl Drop for KeepDumpable {
+    fn drop(&mut self) {
+        if self.0 {
+            // SAFETY: plain system call. Nobody else may trace us: our user is root throughout.
+            unsafe { libc::prctl(libc::PR_SET_DUMPABLE, 1) };
+        }
+    }
+}
+
+/// Gives this thread its earlier file rights back when dropped.
+struct RestoreFileRights {
+    uid: libc::c_long,
+    gid: libc::c_long,
+    groups: Vec<nix::unistd::Gid>,
+}
+
+impl RestoreFileRights {
+    fn current() -> std::io::Result<Self> {
+        use libc::{SYS_setfsgid, SYS_setfsuid, syscall};
+        // SAFETY: plain system calls. With an invalid ID they only return the current one.
+        let (uid, gid) =
+            unsafe { (syscall(SYS_setfsuid, u32::MAX), syscall(SYS_setfsgid, u32::MAX)) };
+        Ok(Self { uid, gid, groups: nix::unistd::getgroups()? })
+    }
+}
+
+impl Drop for RestoreFileRights {
+    fn drop(&mut self) {
+        use libc::{SYS_setfsgid, SYS_setfsuid, SYS_setgroups, syscall};
+        let groups: Vec<_> = self.groups.iter().map(|group| group.as_raw()).collect();
+        // SAFETY: plain system calls; `groups` lives until they return.
+        unsafe {
+            syscall(SYS_setfsuid, self.uid);
+            syscall(SYS_setfsgid, self.gid);
+            syscall(SYS_setgroups, groups.len(), groups.as_ptr());
+        }
     }
 }
 

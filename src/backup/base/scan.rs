@@ -9,9 +9,13 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use quorate_postgres::os_user::OsUser;
+use tracing::warn;
+
 use super::manifest::{Entry, Kind, Name, Seen};
 use super::page::Relation;
 use super::part::PART;
+use crate::files;
 
 /// Directories whose content is of the running server alone.
 const EMPTY: [&str; 8] = [
@@ -27,7 +31,7 @@ const EMPTY: [&str; 8] = [
 /// What PostgreSQL expects in `pg_wal`.
 const IN_WAL: &str = "pg_wal/archive_status";
 /// Files of the running server, of how it was started, and of other copies.
-const LEFT_OUT: [&str; 12] = [
+const LEFT_OUT: [&str; 13] = [
     "backup_label",
     "backup_manifest",
     "current_logfiles",
@@ -36,6 +40,7 @@ const LEFT_OUT: [&str; 12] = [
     "postmaster.opts",
     "postmaster.pid",
     "quorate.check.conf",
+    crate::member_state::PGDATA_FILE,
     "quorate.reserve",
     "recovery.signal",
     "standby.signal",
@@ -94,9 +99,34 @@ pub fn there<T>(path: &Path, result: io::Result<T>) -> Result<Option<T>, Unreada
     }
 }
 
-/// Lists the data directory `data`. In tablespaces other servers can have directories too; ours is `own`, such as
-/// `PG_15_202209061`.
-pub fn scan(data: &Path, own: &str) -> Result<Found, Unreadable> {
+/// Lists the data directory `data`, with the permissions of `user`. In tablespaces other servers can have directories too;
+/// ours is `own`, such as `PG_15_202209061`.
+///
+/// Links are followed to tablespaces, to PostgreSQL's own directories and to regular files that the user can read. Any other
+/// link is recorded without its target's content.
+pub fn scan(data: &Path, own: &str, user: &OsUser) -> Result<Found, Unreadable> {
+    user.with_file_rights(|| walk(data, own)).map_err(Unreadable::at(data))?
+}
+
+/// Whether the current thread can read this file or list this directory.
+fn is_readable(path: &Path, about: &Metadata) -> bool {
+    let opened = match about.is_dir() {
+        true => std::fs::read_dir(path).map(drop),
+        false => files::open_regular(path).map(drop),
+    };
+    // Any other failure is reported when the file is read.
+    opened.err().is_none_or(|error| {
+        !matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::InvalidInput)
+            && error.raw_os_error() != Some(libc::ELOOP)
+    })
+}
+
+/// Whether a backup without this path would be incomplete.
+fn is_essential(path: &Path) -> bool {
+    has_pages(path) || is_of_postgresql(path) && path.components().count() > 1
+}
+
+fn walk(data: &Path, own: &str) -> Result<Found, Unreadable> {
     let about = std::fs::metadata(data).map_err(Unreadable::at(data))?;
     let mode = about.permissions().mode() & 0o7777;
     let (now, mut found) = (SystemTime::now(), Found { mode, ..Found::default() });
@@ -125,8 +155,17 @@ pub fn scan(data: &Path, own: &str) -> Result<Found, Unreadable> {
                 let Some(to) = there(&at, std::fs::read_link(&at))? else { continue };
                 let followed = std::fs::metadata(&at);
                 let number = text.parse().ok().filter(|_| of_tablespace);
+                let is_followed = |to: &Metadata| match to.is_dir() {
+                    true => {
+                        is_of_postgresql(&path) && (is_essential(&path) || is_readable(&at, to))
+                    }
+                    false => to.is_file() && is_readable(&at, to),
+                };
                 match followed {
-                    Ok(to) if to.is_file() || is_of_postgresql(&path) => about = to,
+                    Ok(to) if is_followed(&to) => about = to,
+                    Err(error) if number.is_some() && error.kind() != io::ErrorKind::NotFound => {
+                        return Err(Unreadable::at(&at)(error));
+                    }
                     _ => {
                         let kind = Kind::Link(Name::of(&to));
                         found.entries.push(Entry { path: Name::of(&path), mode: 0o777, kind });
@@ -136,6 +175,13 @@ pub fn scan(data: &Path, own: &str) -> Result<Found, Unreadable> {
                 if let Some(number) = number {
                     found.tablespaces.insert(number, Name::of(&to));
                 }
+            } else if (about.is_dir() || about.is_file())
+                && !is_essential(&path)
+                && !is_readable(&at, &about)
+            {
+                // Such as `lost+found`. The server cannot depend on what its user cannot read.
+                warn!(path = %at.display(), "left out of the backup: PostgreSQL's user cannot read it");
+                continue;
             }
             let (mode, name) = (about.permissions().mode() & rights, Name::of(&path));
             let kind = if about.is_dir() {
@@ -265,7 +311,7 @@ mod tests {
         for (to, link) in links {
             symlink(disk.join(to), data.join(link)).unwrap();
         }
-        let found = scan(&data, "PG_15_1").unwrap();
+        let found = scan(&data, "PG_15_1", &OsUser::current().unwrap()).unwrap();
         let names = |wanted: fn(&Kind) -> bool| -> BTreeSet<Vec<u8>> {
             found.entries.iter().filter(|e| wanted(&e.kind)).map(|e| e.path.0.clone()).collect()
         };
@@ -288,5 +334,58 @@ mod tests {
         assert_eq!(found.tablespaces, [(16400, Name::of(&disk.join(".")))].into());
         let new = found.entries.iter().all(|e| !matches!(e.kind, Kind::File { seen: Some(_), .. }));
         assert!(new, "nobody knows whether they are still written to");
+    }
+
+    #[test]
+    fn only_what_the_user_can_read_is_found() {
+        let user = OsUser::resolve(None).unwrap();
+        if !user.switches() {
+            return;
+        }
+        let root = tempfile::tempdir().unwrap();
+        let path = |name: &str| root.path().join(name);
+        let chmod = |name, mode| fs::set_permissions(path(name), fs::Permissions::from_mode(mode));
+        chmod("", 0o755).unwrap();
+        let directories = [
+            ("data", 0o755),
+            ("data/pg_tblspc", 0o755),
+            ("data/lost+found", 0o700),
+            ("closed", 0o700),
+        ];
+        for (name, mode) in directories {
+            fs::create_dir(path(name)).unwrap();
+            chmod(name, mode).unwrap();
+        }
+        for (name, mode) in
+            [("key", 0o644), ("secret", 0o600), ("closed/x", 0o644), ("data/own", 0o600)]
+        {
+            fs::write(path(name), "x").unwrap();
+            chmod(name, mode).unwrap();
+        }
+        nix::unistd::mkfifo(&path("data/fifo"), nix::sys::stat::Mode::all()).unwrap();
+        let links = [
+            ("key", "server.key"),
+            ("secret", "note"),
+            ("closed/x", "inner"),
+            ("closed", "pg_closed"),
+            ("data/fifo", "pg_pipe"),
+            ("/proc/self/maps", "maps"),
+        ];
+        for (to, link) in links {
+            symlink(path(to), path("data").join(link)).unwrap();
+        }
+        let found = scan(&path("data"), "PG_15_1", &user).unwrap();
+        let names = |wanted: fn(&Kind) -> bool| -> Vec<_> {
+            let entries = found.entries.iter().filter(|entry| wanted(&entry.kind));
+            entries.map(|entry| entry.path.path().to_str().unwrap()).collect()
+        };
+        assert_eq!(names(|kind| matches!(kind, Kind::File { .. })), ["server.key"]);
+        assert_eq!(
+            names(|kind| matches!(kind, Kind::Link(_))),
+            ["inner", "maps", "note", "pg_closed", "pg_pipe"]
+        );
+        symlink(path("closed"), path("data/pg_tblspc/16400")).unwrap();
+        let error = scan(&path("data"), "PG_15_1", &user).unwrap_err();
+        assert!(error.path.ends_with("pg_tblspc/16400"), "a tablespace is never skipped: {error}");
     }
 }

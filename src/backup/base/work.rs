@@ -1,13 +1,13 @@
 //! The threads that read, compare, seal and write.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::fs::File;
+
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use quorate_domain::types::Lsn;
-use quorate_postgres::os_user::humble;
+use quorate_postgres::os_user::{OsUser, humble};
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tracing::warn;
@@ -20,7 +20,7 @@ use super::part::{self, BLOCK, Block, FRAME_BLOCKS, PART, Part};
 use super::read::{self, Check};
 use super::scan::{self, Unreadable};
 use super::{Error, pack};
-use crate::{Seal, Sites};
+use crate::{Seal, Sites, files};
 
 /// A list that refers to more packs than this is written anew with all its blocks: a restore would have to ask for
 /// too many.
@@ -43,6 +43,8 @@ pub struct Run {
     pub id: String,
     /// The data directory.
     pub data: PathBuf,
+    /// The user with whose permissions its files are opened.
+    pub user: OsUser,
     /// Its files.
     pub files: Vec<Name>,
     /// What is to be read: which file, and the how many-th part.
@@ -186,7 +188,7 @@ impl Run {
         into: &'a mut [u8; PART],
     ) -> Result<Option<&'a [u8]>, Error> {
         let (at, offset) = (self.data.join(path.path()), u64::from(nth) * PART as u64);
-        let Some(file) = scan::there(&at, File::open(&at))? else { return Ok(None) };
+        let Some(file) = scan::there(&at, files::open(&self.user, &at))? else { return Ok(None) };
         let length = read::part(&file, offset, into).map_err(Unreadable::at(&at))?;
         let content = &mut into[..length];
         let name = path.path().file_name().and_then(|name| name.to_str());

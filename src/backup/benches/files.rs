@@ -134,6 +134,7 @@ impl Bench {
 
     fn take_to(&self, place: Place) {
         let job = base::Job {
+            user: quorate_postgres::os_user::OsUser::resolve(None).unwrap(),
             data: self.server.data.clone(),
             label: "bench".to_owned(),
             fast: true,

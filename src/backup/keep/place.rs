@@ -1,37 +1,382 @@
-//! Opens the repositories of one cluster: ownership and encryption keys.
+//! Opens the repositories of one cluster: ownership, identity and encryption keys.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use quorate_postgres::connect;
 use quorate_postgres::sql::Session;
+use tracing::{info, warn};
 
 use super::{ANSWER, Member};
+use crate::member_state::{Identities, MemberState};
 use crate::{Error, Keys, Owner, Seal, Sites};
 
-/// The place of a cluster's backups, and what opens them.
+#[cfg(test)]
+mod tests;
+
+/// The open repositories of a cluster.
 #[derive(Debug, Clone)]
 pub struct Place {
-    /// Names begin below the cluster there.
+    /// The repositories, below the prefix of the cluster.
     pub sites: Sites,
-    /// Closes and opens.
+    /// Encrypts and decrypts. It follows key rotations.
     pub seal: Seal,
     /// The keys themselves.
     pub keys: Keys,
 }
 
-impl Place {
-    /// The place of the cluster that this server is of. It is claimed for the cluster.
+/// The secrets of the control plane, as one node has them.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Secrets {
+    /// The secret of the node's file first, and the one in force last. They differ only during a change.
+    pub accepted: Vec<String>,
+    /// The one that was in force before.
+    pub former: Option<String>,
+}
+
+/// Reads the node's current secrets; `None` if that fails. It may block.
+#[derive(Clone)]
+pub struct SecretSource(pub Arc<dyn Fn() -> Option<Secrets> + Send + Sync>);
+
+impl std::fmt::Debug for SecretSource {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("SecretSource")
+    }
+}
+
+impl Member {
+    fn read_secrets(&self) -> Option<Secrets> {
+        let Some(source) = &self.secret_source else {
+            let accepted = self.secrets.iter().take(1).cloned().collect();
+            return Some(Secrets { accepted, former: self.secrets.get(1).cloned() });
+        };
+        source.0()
+    }
+
+    /// The secrets that the node has now, the newest first. Reads two small files.
+    pub fn current_secrets(&self) -> Vec<String> {
+        match self.secret_source.as_ref().and_then(|source| source.0()) {
+            Some(Secrets { accepted, former }) => accepted.into_iter().chain(former).collect(),
+            None => self.secrets.clone(),
+        }
+    }
+
+    /// The system identifier of the cluster whose repositories this member knows. Reads two small files.
+    pub fn known_system(&self) -> Option<String> {
+        let state = MemberState::load(self, None);
+        (!state.repositories.is_empty()).then_some(state.system)
+    }
+
+    async fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Self) -> T + Send + 'static,
+    ) -> Result<T, Error> {
+        let member = self.clone();
+        let done = tokio::task::spawn_blocking(move || work(&member)).await;
+        done.map_err(|error| Error::Refused(format!("a task failed: {error}")))
+    }
+
+    async fn load_state(&self, system: &str) -> Result<MemberState, Error> {
+        let system = system.to_owned();
+        self.blocking(move |member| MemberState::load(member, Some(&system))).await
+    }
+}
+
+/// Keeps a member's repositories, keys and state file in step with each other and with the node's secrets.
+pub struct RepositoryWatch {
+    member: Member,
+    place: Place,
+    state: Mutex<WatchState>,
+}
+
+/// What opening the repositories may do.
+#[derive(Clone, Copy)]
+enum Purpose {
+    /// Use the existing keys.
+    Use,
+    /// Create the first key if there is none.
+    Initialize,
+    /// Accept the location with this index, whatever it holds.
+    Accept(usize),
+}
+
+struct WatchState {
+    current: MemberState,
+    saved: Option<MemberState>,
+    key_count: usize,
+}
+
+impl RepositoryWatch {
+    /// Opens the repositories for a member to write to. Creates the first key, and repositories at new locations.
     ///
     /// # Errors
-    /// It belongs to somebody else, or does not answer, or has another key.
-    pub async fn of(member: &Member, system: &str, sites: &Sites) -> Result<Self, Error> {
+    /// They belong to somebody else, are not the known ones, do not answer, or have a key that no secret unwraps.
+    pub async fn open(member: &Member, system: &str, sites: &Sites) -> Result<Self, Error> {
+        Self::open_for(Purpose::Initialize, member, system, sites).await
+    }
+
+    async fn open_for(
+        purpose: Purpose,
+        member: &Member,
+        system: &str,
+        sites: &Sites,
+    ) -> Result<Self, Error> {
         let owner = Owner {
             cluster: member.cluster.clone(),
             system: system.to_owned(),
             control_plane: member.control_plane.clone(),
         };
-        let sites = sites.below(&format!("{}/{system}", member.cluster)).claim(owner).await?;
-        let secrets: Vec<_> = member.secrets.iter().map(String::as_bytes).collect();
-        let keys = Keys::open(&sites, &secrets).await?;
-        Ok(Self { seal: keys.seal(), sites, keys })
+        let mut state = member.load_state(system).await?;
+        let keys = state.keys();
+        let secrets = member.blocking(Member::read_secrets).await?;
+        let secrets =
+            secrets.ok_or_else(|| Error::Refused("could not read `secret_file`".to_owned()))?;
+        keys.set_policy(state.observe(&secrets, &keys));
+
+        let mut known = state.repositories.clone();
+        if let Purpose::Accept(index) = purpose {
+            known.remove(&sites.location(index));
+        }
+        let sites =
+            sites.below(&format!("{}/{system}", member.cluster)).authenticated(&keys, known);
+        let failure = sites.inspect().await;
+        if keys.is_empty() {
+            sites.refuse_foreign(&owner).await?;
+            if keys.has_listed_keys() {
+                keys.require_any()?;
+            }
+            if let Some(error) = failure {
+                return Err(error);
+            }
+            match purpose {
+                Purpose::Use => keys.require_any()?,
+                Purpose::Initialize if state.has_unknown_repository => {
+                    return Err(all_empty(&sites, member));
+                }
+                Purpose::Initialize | Purpose::Accept(_) => keys.create_first(&sites).await?,
+            }
+        }
+        if let Purpose::Accept(index) = purpose {
+            sites.accept(index, &owner, &state.repositories).await?;
+        }
+        let sites = sites.claim(owner).await?;
+        if !state.repositories.is_empty() && sites.identities().len() > state.repositories.len() {
+            // The new repository has to get the existing backups.
+            sites.doubt();
+        }
+        // Whoever opens the repositories starts from what they hold anyway.
+        sites.take_replacement();
+        let state = WatchState { current: state, saved: None, key_count: keys.count() };
+        let place = Place { seal: keys.seal(), sites, keys };
+        let watch = Self { member: member.clone(), place, state: Mutex::new(state) };
+        watch.follow_secrets().await?;
+        watch.rotate_if_exposed().await?;
+        watch.save().await;
+        Ok(watch)
+    }
+
+    /// The open repositories.
+    pub fn place(&self) -> &Place {
+        &self.place
+    }
+
+    fn state(&self) -> MutexGuard<'_, WatchState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Notices a change of the secret, a directory that was swapped, and a repository that is back. Costs no request to a
+    /// bucket otherwise, so it can be called every second. Returns whether there is a new key.
+    ///
+    /// # Errors
+    /// The repositories must be opened again: the error says why.
+    pub async fn poll(&self) -> Result<bool, Error> {
+        self.check(false).await?;
+        Ok(self.take_new_key())
+    }
+
+    /// Like [`RepositoryWatch::poll`], and also checks buckets for their identity, their owner and new keys. That costs one
+    /// GET and one LIST each.
+    ///
+    /// # Errors
+    /// As for [`RepositoryWatch::poll`].
+    pub async fn reload(&self) -> Result<bool, Error> {
+        self.place.sites.expire_checks();
+        self.check(true).await?;
+        Ok(self.take_new_key())
+    }
+
+    /// Checks the buckets that no write has just checked. The next poll reports a new key.
+    ///
+    /// # Errors
+    /// As for [`RepositoryWatch::poll`].
+    pub async fn refresh(&self) -> Result<(), Error> {
+        self.place.sites.recheck(true).await.map(drop)
+    }
+
+    fn take_new_key(&self) -> bool {
+        let count = self.place.keys.count();
+        std::mem::replace(&mut self.state().key_count, count) != count
+    }
+
+    async fn check(&self, all: bool) -> Result<(), Error> {
+        let checked = async {
+            let has_changed = self.follow_secrets().await?;
+            // An unreachable repository is reported by its health, and checked before the next write.
+            self.place.sites.recheck(all || has_changed).await?;
+            self.place.keys.require_newest()?;
+            self.rotate_if_exposed().await
+        };
+        let checked = checked.await;
+        self.save().await;
+        checked
+    }
+
+    /// Returns whether the secrets have changed.
+    async fn follow_secrets(&self) -> Result<bool, Error> {
+        // A file that is being replaced may be unreadable for a moment. The node raises the alarm if that lasts.
+        let Some(secrets) = self.member.blocking(Member::read_secrets).await? else {
+            return Ok(false);
+        };
+        let Place { sites, keys, .. } = &self.place;
+        let policy = {
+            let state = &mut self.state().current;
+            state.remember_keys(keys);
+            state.observe(&secrets, keys)
+        };
+        let has_changed = keys.set_policy(policy);
+        if has_changed {
+            sites.expire_checks();
+        }
+        Ok(has_changed)
+    }
+
+    async fn rotate_if_exposed(&self) -> Result<(), Error> {
+        if !self.place.keys.is_exposed() {
+            return Ok(());
+        }
+        // Another member may have rotated already.
+        self.place.sites.expire_checks();
+        self.place.sites.recheck(true).await?;
+        if self.place.keys.is_exposed() {
+            self.create_next_key().await?;
+            warn!(
+                cluster = self.member.cluster,
+                "backup encryption key rotated after the change of the secret: run `hactl backup key` and store its output"
+            );
+        }
+        Ok(())
+    }
+
+    /// Returns why too few repositories have the new key yet. Each gets it before the next write to it.
+    async fn create_next_key(&self) -> Result<Option<Error>, Error> {
+        let Place { sites, keys, .. } = &self.place;
+        keys.require_newest()?;
+        keys.create_next(sites).await?;
+        info!(cluster = self.member.cluster, key = keys.number(), "new backup encryption key");
+        sites.recheck(true).await
+    }
+
+    /// Begins a new encryption key. Other processes use it after [`Sites::check_interval`] at the latest.
+    ///
+    /// # Errors
+    /// Too few repositories have it. Those that do pass it on to the members.
+    pub async fn rotate_key(&self) -> Result<(), Error> {
+        self.create_next_key().await?.map_or(Ok(()), Err)?;
+        self.save().await;
+        Ok(())
+    }
+
+    /// A failure is retried at the next check. It must not stop WAL archiving.
+    async fn save(&self) {
+        let (identities, keys) = (self.place.sites.identities(), &self.place.keys);
+        let current = {
+            let mut state = self.state();
+            state.current.repositories.extend(identities);
+            state.current.remember_keys(keys);
+            if state.saved.as_ref() == Some(&state.current) {
+                return;
+            }
+            state.current.clone()
+        };
+        let saved = self.member.blocking(move |member| current.save(member).map(|()| current));
+        match saved.await {
+            Ok(Ok(saved)) => self.state().saved = Some(saved),
+            Ok(Err(error)) => warn!(%error, "could not save the list of known repositories"),
+            Err(_) => {}
+        }
+    }
+}
+
+fn all_empty(sites: &Sites, member: &Member) -> Error {
+    let site = sites.health().swap_remove(0).site;
+    let why = format!(
+        "this member has archived WAL before, but the location is empty, so nothing is written there. Hint: mount its file \
+         system, or check `address`. To use the location as it is now, run `hactl backup accept-repository {site} --cluster {}`",
+        member.cluster
+    );
+    Error::WrongRepository { site, why }
+}
+
+impl Place {
+    /// Opens the repositories for a member, like [`RepositoryWatch::open`], but never creates the first key. A read-only
+    /// selection of them is opened as by [`Place::read_for`].
+    ///
+    /// # Errors
+    /// As there, or there is no key yet.
+    pub async fn of(member: &Member, system: &str, sites: &Sites) -> Result<Self, Error> {
+        if sites.is_read_only() {
+            return Self::read_for(member, system, sites).await;
+        }
+        Ok(RepositoryWatch::open_for(Purpose::Use, member, system, sites).await?.place)
+    }
+
+    /// Opens the repositories for a member that only reads. Never writes.
+    ///
+    /// # Errors
+    /// As for [`Place::read_on_node`].
+    pub async fn read_for(member: &Member, system: &str, sites: &Sites) -> Result<Self, Error> {
+        let sites = sites.below(&format!("{}/{system}", member.cluster));
+        let secrets = member.blocking(Member::current_secrets).await?;
+        Ok(Self::read_on_node(member, system, &sites, None, &secrets).await?.0)
+    }
+
+    /// Opens the repositories under a cluster's prefix with printed keys, with secrets, or with both. Never writes.
+    ///
+    /// # Errors
+    /// No repository answers, the printed key is wrong, or nothing yields a key.
+    pub async fn read(
+        sites: &Sites,
+        printed: Option<&str>,
+        secrets: &[String],
+    ) -> Result<Self, Error> {
+        let secrets: Vec<_> = secrets.iter().map(String::as_bytes).collect();
+        Self::read_with(sites, Keys::for_reader(printed, &secrets)?, Identities::new()).await
+    }
+
+    /// Like [`Place::read`], on the node of `member`: locations that do not hold the repository which the member knows are left
+    /// out, and returned as errors. With secrets the member's own keys are used too.
+    ///
+    /// # Errors
+    /// As there, or no location holds its repository.
+    pub async fn read_on_node(
+        member: &Member,
+        system: &str,
+        sites: &Sites,
+        printed: Option<&str>,
+        secrets: &[String],
+    ) -> Result<(Self, Vec<Error>), Error> {
+        let state = member.load_state(system).await?;
+        let (sites, wrong) = sites.known_only(&state.repositories).await?;
+        let secrets: Vec<_> = secrets.iter().map(String::as_bytes).collect();
+        let keys = Keys::for_reader(printed, &secrets)?;
+        if !secrets.is_empty() {
+            keys.merge(&state.keys());
+        }
+        Ok((Self::read_with(&sites, keys, state.repositories).await?, wrong))
+    }
+
+    async fn read_with(sites: &Sites, keys: Keys, known: Identities) -> Result<Self, Error> {
+        keys.load(sites).await?;
+        Ok(Self { seal: keys.seal(), sites: sites.authenticated(&keys, known), keys })
     }
 
     /// The same by the sites that are there: see [`Sites::available`].
@@ -47,15 +392,47 @@ impl Place {
     }
 }
 
-/// The place of a member's cluster, as its server says which that is.
-///
-/// # Errors
-/// The server does not answer, or the place is not to be had.
-pub async fn place(member: &Member, sites: &Sites) -> Result<Place, Error> {
+async fn system_identifier(member: &Member) -> Result<String, Error> {
     let mut session = Session::new(member.server.clone(), ANSWER);
     let ask = "SELECT system_identifier::text AS system FROM pg_control_system()";
     let lost =
         |error: connect::Error| Error::Refused(format!("PostgreSQL does not answer: {error}"));
     let row = session.row(ask).await.map_err(lost)?;
-    Place::of(member, row.text("system").map_err(lost)?, sites).await
+    Ok(row.text("system").map_err(lost)?.to_owned())
+}
+
+/// The repositories of the cluster that a member's server belongs to.
+///
+/// # Errors
+/// The server does not answer, or the repositories cannot be opened.
+pub async fn place(member: &Member, sites: &Sites) -> Result<Place, Error> {
+    let system = system_identifier(member).await?;
+    if sites.is_read_only() {
+        return Place::read_for(member, &system, sites).await;
+    }
+    Ok(RepositoryWatch::open(member, &system, sites).await?.place)
+}
+
+/// Begins a new encryption key for a member's cluster: see [`RepositoryWatch::rotate_key`].
+///
+/// # Errors
+/// The server does not answer, or too few repositories take the key.
+pub async fn rotate_key(member: &Member, sites: &Sites) -> Result<Place, Error> {
+    let system = system_identifier(member).await?;
+    let watch = RepositoryWatch::open_for(Purpose::Use, member, &system, sites).await?;
+    watch.rotate_key().await?;
+    Ok(watch.place)
+}
+
+/// Accepts what the location with this index holds now as the repository there, for all members of the cluster.
+///
+/// # Errors
+/// The server or the location does not answer, or the location belongs to another control plane.
+pub async fn accept_repository(
+    member: &Member,
+    sites: &Sites,
+    index: usize,
+) -> Result<Place, Error> {
+    let system = system_identifier(member).await?;
+    Ok(RepositoryWatch::open_for(Purpose::Accept(index), member, &system, sites).await?.place)
 }

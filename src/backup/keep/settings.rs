@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use quorate_postgres::connect::Target;
+use quorate_postgres::os_user::OsUser;
 
 /// One member, and whose it is.
 #[derive(Debug, Clone)]
@@ -16,10 +17,14 @@ pub struct Member {
     pub control_plane: String,
     /// Its data directory.
     pub data: PathBuf,
+    /// The user that its server runs as. Files under the data directory are read as this user.
+    pub user: OsUser,
     /// Its server.
     pub server: Target,
     /// The secrets of the control plane, the newest first.
     pub secrets: Vec<String>,
+    /// Yields the secrets as they change; `None` if they never do.
+    pub secret_source: Option<super::SecretSource>,
     /// Where its agent reads what is known.
     pub note: PathBuf,
 }

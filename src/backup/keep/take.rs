@@ -123,6 +123,7 @@ pub async fn take(
     let anew = trial::judge(&trials, backups.newest(), None).anew;
     let job = base::Job {
         data: member.data.clone(),
+        user: member.user.clone(),
         label: format!("quorate {}", member.name),
         fast,
         threads: plan.threads,

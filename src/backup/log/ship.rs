@@ -11,16 +11,16 @@ use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use bytes::Bytes;
 use quorate_domain::types::{Lsn, Timeline, WallMillis};
 use quorate_postgres::history::{self, History};
+use quorate_postgres::os_user::OsUser;
 use quorate_postgres::wal::{self, Segment};
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
 use super::piece::{LOG, Piece, SLICE_BYTES, above, below, reaches};
-use super::{history_name, history_text};
+
 use crate::mutant::{Mutant, without};
 use crate::{Error, Seal, Sites};
 
@@ -39,6 +39,8 @@ pub(super) const TIME_BYTES: usize = 8;
 pub struct Source {
     /// `pg_wal`.
     pub wal: PathBuf,
+    /// The user that PostgreSQL runs as, with whose permissions the WAL is read.
+    pub user: OsUser,
     /// Bytes of a segment.
     pub segment_bytes: u64,
 }
@@ -46,15 +48,26 @@ pub struct Source {
 impl Source {
     /// Opens a segment for reading; `None` if there is no such file. It blocks.
     pub(super) fn open(&self, segment: Segment) -> io::Result<Option<File>> {
-        match File::open(self.wal.join(segment.file_name(self.segment_bytes))) {
+        match crate::files::open(&self.user, &self.wal.join(segment.file_name(self.segment_bytes)))
+        {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             opened => opened.map(Some),
         }
     }
 
+    /// Runs blocking file accesses with the permissions of PostgreSQL's user.
+    async fn read_as_user<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&Self) -> T + Send + 'static,
+    ) -> Result<T, Error> {
+        let source = self.clone();
+        let read = blocking(move || source.user.with_file_rights(|| read(&source))).await?;
+        read.map_err(|error| file_error(self, &error.to_string()))
+    }
+
     pub(super) async fn segments(&self) -> Result<BTreeSet<Segment>, Error> {
-        let Self { wal, segment_bytes } = self.clone();
-        let found = blocking(move || wal::segments(&wal, segment_bytes)).await?;
+        let found =
+            self.read_as_user(|source| wal::segments(&source.wal, source.segment_bytes)).await?;
         found.map_err(|error| file_error(self, &error.source.to_string()))
     }
 }
@@ -132,14 +145,14 @@ impl Shipper {
         // What only a site has that is away is sent once more.
         let sites = if without(Mutant::EverySiteNeeded) { sites } else { sites.available() };
         let mut shipper = Self::new(sites, seal, source, timeline);
-        let wal = shipper.source.wal.clone();
-        let history = blocking(move || history::read(&wal, timeline)).await?;
+        let history =
+            shipper.source.read_as_user(move |source| history::read(&source.wal, timeline)).await?;
         let history = history.map_err(|e| file_error(&shipper.source, &e.to_string()))?;
         let (mut start, mut known) = (Lsn(0), false);
         if let Some(history) = &history {
             known = without(Mutant::AncestorsNotSent) || shipper.send_ancestors(history).await?;
             if !without(Mutant::HistoryNotSent) {
-                shipper.send_history(history).await?;
+                super::write_history(&shipper.sites, history).await?;
             }
             start = history.start();
         }
@@ -281,20 +294,6 @@ impl Shipper {
         Ok(known)
     }
 
-    /// A history is there before any of its log.
-    async fn send_history(&self, history: &History) -> Result<(), Error> {
-        let text = history.render();
-        let same = |there: &Bytes| {
-            let there = History::parse(history.timeline, &String::from_utf8_lossy(there));
-            there.is_ok_and(|there| ends(&there) == ends(history))
-        };
-        // Reasons are for people, and may differ between members.
-        if history_text(&self.sites, history.timeline).await?.as_ref().is_some_and(same) {
-            return Ok(());
-        }
-        self.sites.create(&history_name(history.timeline), text.into()).await
-    }
-
     /// The first position of a segment from `from` on, below `flushed`, from which on all are here. `flushed` itself if
     /// there is none.
     async fn oldest(&self, from: Lsn, flushed: Lsn) -> Result<Lsn, Error> {
@@ -317,6 +316,7 @@ impl Shipper {
     /// The same, out of the files of this timeline.
     async fn send_of(&self, files: Timeline, from: Lsn, to: Lsn) -> Result<Option<Piece>, Error> {
         let piece = Piece { timeline: self.timeline, from, to, writer: self.writer.clone() };
+        self.sites.prepare_write().await;
         let (source, seal, name) = (self.source.clone(), self.seal.clone(), piece.name());
         let read = blocking(move || {
             let content = read(&source, files, from, to)?;
@@ -357,10 +357,6 @@ pub(super) async fn end_of(
     let mut last: Vec<_> = last.collect();
     last.sort();
     Ok(Some((until, last)))
-}
-
-fn ends(history: &History) -> Vec<(Timeline, Lsn)> {
-    history.entries.iter().map(|entry| (entry.timeline, entry.end)).collect()
 }
 
 fn file_error(source: &Source, why: &str) -> Error {

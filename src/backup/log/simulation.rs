@@ -92,7 +92,11 @@ impl Member {
     /// One turn of its process for backups.
     async fn keep(&mut self) -> Result<(), Error> {
         let (timeline, end) = (self.history.timeline, Lsn(self.end));
-        let source = Source { wal: self.wal.clone(), segment_bytes: SEGMENT };
+        let source = Source {
+            wal: self.wal.clone(),
+            segment_bytes: SEGMENT,
+            user: quorate_postgres::os_user::OsUser::current().unwrap(),
+        };
         let (to, own) = ((&self.sites, &seal()), Some((timeline, end)));
         if !self.leads {
             if let Some(reached) = super::reached(&self.sites).await?

@@ -1,22 +1,33 @@
-//! Who owns a place: written into it first, and asked before anything else is written there.
+//! The object `id`: which cluster owns a repository, and which repository it is.
 //!
-//! A copy of a machine, or a cluster that was restored beside the first one, has the same settings. Its backups must
-//! not get among those of the first.
+//! A cloned machine, or a cluster that was restored beside the original, has the same configuration. Its backups must not get
+//! mixed with those of the original, so `id` is checked before anything is written.
 //!
-//! A place can change its owner, when the cluster is led by the control plane of another data centre from then on. Each
-//! change has a number, and the highest counts: a site that was away meanwhile names an owner of before.
+//! The owner changes when a standby cluster is promoted. Each change has a number, and the highest counts: a repository that
+//! was unreachable meanwhile names an earlier owner.
+//!
+//! ```text
+//!   admission  the checks before a write: identity, owner and keys
+//!   key_sync   reads and maintains the objects under `key/`
+//! ```
 
-use std::collections::BTreeMap;
+mod admission;
+mod key_sync;
+
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use self::admission::Admissions;
 use super::Sites;
+use super::site::Site;
 use super::trouble::{Cause, Trouble};
-use crate::Error;
+use crate::keys::control::unsigned_digest;
+use crate::member_state::{Identities, Identity};
 use crate::mutant::{Mutant, without};
+use crate::{Error, Keys};
 
 /// The object that says it, at each site.
 pub(super) const NAME: &str = "id";
@@ -34,101 +45,146 @@ pub struct Owner {
     pub control_plane: String,
 }
 
-/// What a site says of itself.
-#[derive(Debug, Serialize, Deserialize)]
+/// The content of `id`.
+#[derive(Debug, Clone, Serialize, Deserialize)]
 struct Id {
     #[serde(flatten)]
     owner: Owner,
-    /// Random for each site: two addresses with one number are one place.
+    /// Random for each repository: two addresses with one number are the same repository.
     site: String,
     /// The number of the last change of its owner. It grows, and is the first timeline that the new one may use.
-    #[serde(default, skip_serializing_if = "is_first")]
+    #[serde(default, skip_serializing_if = "is_zero")]
     turn: u64,
+    /// When an operator accepted this repository in place of another, in Unix milliseconds.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    accepted: u64,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    signature: Option<String>,
 }
 
 #[allow(clippy::trivially_copy_pass_by_ref, reason = "as serde calls it")]
-fn is_first(turn: &u64) -> bool {
-    *turn == 0
+fn is_zero(number: &u64) -> bool {
+    *number == 0
 }
 
 impl Id {
-    fn new(owner: &Owner, turn: u64) -> Result<Self, String> {
+    fn new(owner: &Owner, turn: u64) -> Result<Self, Trouble> {
         let mut random = [0; 8];
-        getrandom::fill(&mut random)
-            .map_err(|error| format!("there are no random numbers: {error}"))?;
+        getrandom::fill(&mut random).map_err(|error| {
+            Trouble::new(Cause::Soon, format!("could not generate a repository ID: {error}"))
+        })?;
         let site = format!("{:016x}", u64::from_be_bytes(random));
-        Ok(Self { owner: owner.clone(), site, turn })
+        Ok(Self { owner: owner.clone(), site, turn, accepted: 0, signature: None })
     }
 
-    fn text(&self) -> Bytes {
-        let mut text = serde_json::to_vec(self).expect("it has texts only");
+    fn identity(&self) -> Identity {
+        Identity { id: self.site.clone(), accepted: self.accepted, turn: self.turn }
+    }
+
+    /// The fields that all repositories of a cluster share.
+    fn ownership(&self) -> Vec<u8> {
+        let Owner { cluster, system, control_plane } = &self.owner;
+        serde_json::to_vec(&(cluster, system, control_plane, self.turn))
+            .expect("strings and numbers")
+    }
+
+    fn signed_content(&self) -> Vec<u8> {
+        let own = serde_json::to_vec(&(&self.site, self.accepted)).expect("a string and a number");
+        [self.ownership(), own].concat()
+    }
+
+    /// The object, signed if there are keys.
+    fn text(&self, keys: Option<&Keys>) -> Bytes {
+        let signature = keys.map(|keys| keys.sign(NAME, &self.signed_content()));
+        let signed = Self { signature, ..self.clone() };
+        let mut text = serde_json::to_vec(&signed).expect("strings and numbers");
         text.push(b'\n');
         text.into()
     }
 
-    fn read(text: &[u8]) -> Result<Self, Trouble> {
-        serde_json::from_slice(text).map_err(|_| {
-            let why = "the object `id` there is of another program: use another path in `address`";
-            Trouble::new(Cause::Foreign, why)
-        })
+    fn parse(text: &[u8]) -> Option<Self> {
+        serde_json::from_slice(text).ok()
+    }
+
+    fn is_authentic(&self, keys: Option<&Keys>) -> bool {
+        let Some(keys) = keys.filter(|keys| !keys.is_empty()) else { return true };
+        match &self.signature {
+            Some(signature) => keys.verify(NAME, &self.signed_content(), signature),
+            None => self.accepted == 0 && keys.allows_unsigned(NAME, &self.ownership()),
+        }
     }
 }
 
-/// What is to be written by its owner alone.
+/// The expectations of one process about the repositories of one cluster. Views of [`Sites`] share it.
 #[derive(Debug)]
 pub(super) struct Claim {
-    owner: Owner,
-    /// The name of the object at the sites.
-    name: String,
-    /// The number of the change by which the place became the owner's.
+    /// `None` for a process that does not write as the owner.
+    owner: Option<Owner>,
+    /// The prefix of the cluster, `CLUSTER/SYSTEM`.
+    base: String,
+    /// The keys that authenticate control objects.
+    keys: Option<Keys>,
+    /// The number of the change by which the repositories became the owner's.
     turn: AtomicU64,
-    /// The numbers of the sites that are known to be the owner's, and which these are.
-    sites: Mutex<BTreeMap<String, usize>>,
+    admissions: Mutex<Admissions>,
 }
 
 impl Claim {
-    fn new(owner: Owner, name: String) -> Self {
-        Self { owner, name, turn: AtomicU64::new(0), sites: Mutex::default() }
+    fn new(owner: Option<Owner>, base: &str, keys: Option<Keys>, known: Identities) -> Self {
+        let admissions = Mutex::new(Admissions::new(known));
+        Self { owner, base: base.to_owned(), keys, turn: AtomicU64::new(0), admissions }
     }
 
-    /// Whether somebody else leads the cluster since the place has changed its owner.
-    fn deposed_by(&self, id: &Id) -> Option<Error> {
-        let leader = &id.owner.control_plane;
-        let deposed = id.turn > 0 && !leader.is_empty() && *leader != self.owner.control_plane;
-        deposed
-            .then(|| Error::Deposed { cluster: id.owner.cluster.clone(), leader: leader.clone() })
+    fn admissions(&self) -> MutexGuard<'_, Admissions> {
+        self.admissions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn is_admitted(&self, at: usize) -> bool {
-        let sites = self.sites.lock().unwrap_or_else(PoisonError::into_inner);
-        sites.values().any(|known| *known == at)
-    }
-
-    /// Keeps the number of a site. Returns the other site that has it already.
-    fn admit(&self, number: String, at: usize) -> Option<usize> {
-        let mut sites = self.sites.lock().unwrap_or_else(PoisonError::into_inner);
-        Some(*sites.entry(number).or_insert(at)).filter(|known| *known != at)
+    fn full(&self, name: &str) -> String {
+        if self.base.is_empty() { name.to_owned() } else { format!("{}/{name}", self.base) }
     }
 }
 
+/// The error for `owner` if another control plane has been promoted.
+fn deposed(owner: &Owner, id: &Id) -> Option<Error> {
+    let leader = &id.owner.control_plane;
+    let deposed = id.turn > 0 && !leader.is_empty() && *leader != owner.control_plane;
+    deposed.then(|| Error::Deposed { cluster: id.owner.cluster.clone(), leader: leader.clone() })
+}
+
 impl Sites {
-    /// The same sites, for their owner to write to. A place that nobody owns is the owner's from now on. A site that is
-    /// away is asked before the first write to it.
+    /// The same repositories, whose control objects `keys` authenticate and whose identities must match `known`.
+    pub(crate) fn authenticated(&self, keys: &Keys, known: Identities) -> Self {
+        let claim = Claim::new(None, &self.base, Some(keys.clone()), known);
+        Self { claim: Some(claim.into()), ..self.clone() }
+    }
+
+    /// The keys that authenticate control objects, if the repositories were opened with any.
+    pub(crate) fn keys(&self) -> Option<&Keys> {
+        self.claim.as_ref()?.keys.as_ref()
+    }
+
+    /// The identities of the repositories, as far as they are known.
+    pub(crate) fn identities(&self) -> Identities {
+        self.claim.as_ref().map(|claim| claim.admissions().known.clone()).unwrap_or_default()
+    }
+
+    /// The same repositories, for their owner to write to. One that nobody owns, at a location where none is known, becomes
+    /// the owner's. One that is unreachable is checked before the first write to it.
     ///
     /// # Errors
-    /// A site belongs to somebody else, or two sites are one place. Or too few sites answer.
+    /// A repository belongs to somebody else, two addresses are one repository, or too few are usable.
     pub async fn claim(&self, owner: Owner) -> Result<Self, Error> {
-        let claim = Claim::new(owner, self.full(NAME));
-        // A site that does not answer is asked by `admit` as well, which says why.
+        // A repository that does not answer is asked by `admit` as well, which says why.
         let newest = self.newest().await.ok().flatten();
-        if let Some(deposed) = newest.as_ref().and_then(|id| claim.deposed_by(id)) {
+        if let Some(deposed) = newest.as_ref().and_then(|id| deposed(&owner, id)) {
             return Err(deposed);
         }
-        let newest = newest.filter(|id| id.owner == claim.owner);
-        claim.turn.store(newest.map_or(0, |id| id.turn), Ordering::Relaxed);
+        let turn = newest.filter(|id| id.owner == owner).map_or(0, |id| id.turn);
+        let claim = Claim::new(Some(owner), &self.base, self.keys().cloned(), self.identities());
+        claim.turn.store(turn, Ordering::Relaxed);
         let claimed = Self { claim: Some(claim.into()), ..self.clone() };
         let (mut admitted, mut failed) = (0, None);
-        // One after the other: two that are one place are noticed by the second.
+        // One after the other: two that are one repository are noticed by the second.
         for (at, site) in self.sites.iter().enumerate() {
             let answer = match self.leaves(site, self.needed) {
                 Some(trouble) => Err(trouble),
@@ -145,7 +201,7 @@ impl Sites {
             }
         }
         match failed {
-            Some(error) if admitted < self.needed => Err(error),
+            Some(error) if admitted < self.needed => Err(claimed.rejection().unwrap_or(error)),
             _ => Ok(claimed),
         }
     }
@@ -194,9 +250,9 @@ impl Sites {
         let (mut taken, mut failed) = (0, None);
         for site in self.sites.iter() {
             let take = async {
-                let Some(text) = site.get(name, None).await? else { return Ok(()) };
-                let id = Id { owner: owner.clone(), turn, ..Id::read(&text)? };
-                site.replace(name, &id.text()).await
+                let Some(id) = self.read_id(site).await? else { return Ok(()) };
+                let id = Id { owner: owner.clone(), turn, ..id };
+                site.replace(name, &id.text(self.keys())).await
             };
             match take.await {
                 Ok(()) => taken += 1,
@@ -229,23 +285,30 @@ impl Sites {
     pub async fn confirm(&self) -> Result<(), Error> {
         let claim = self.claim.as_ref().filter(|_| !without(Mutant::OwnerNotConfirmed));
         let Some(claim) = claim else { return Ok(()) };
+        let Some(owner) = &claim.owner else { return Ok(()) };
         match self.newest().await {
-            Ok(Some(id)) if id.owner != claim.owner => {
-                Err(claim.deposed_by(&id).unwrap_or_else(|| Error::Refused(foreign(&id))))
+            // An earlier turn is from a repository that has missed the change to this owner.
+            Ok(Some(id)) if id.owner != *owner && id.turn >= claim.turn.load(Ordering::Relaxed) => {
+                Err(deposed(owner, &id).unwrap_or_else(|| Error::Refused(foreign(&id))))
             }
             // Whoever cannot be asked is no reason to stop.
             _ => Ok(()),
         }
     }
 
-    /// What the sites say that answer, of the last change.
+    /// The `id` with the last change of ownership, of the repositories that answer.
     async fn newest(&self) -> Result<Option<Id>, Error> {
-        let name = &self.full(NAME);
-        let answers = self.sites.iter().map(|site| async move {
-            let text = site.get(name, None).await?;
-            text.map(|text| Id::read(&text)).transpose()
-        });
-        let answers = self.each(1, answers.collect()).await;
+        let mut ids = self.ids().await?.into_iter();
+        Ok(if without(Mutant::FirstSiteNamesOwner) {
+            ids.next()
+        } else {
+            ids.max_by_key(|id| id.turn)
+        })
+    }
+
+    async fn ids(&self) -> Result<Vec<Id>, Error> {
+        let answers =
+            self.each(1, self.sites.iter().map(|site| self.read_id(site)).collect()).await;
         let (mut ids, mut failed) = (Vec::new(), None);
         for (site, answer) in self.sites.iter().zip(answers) {
             match answer {
@@ -257,53 +320,38 @@ impl Sites {
         }
         match failed {
             Some(error) if ids.is_empty() => Err(error),
-            _ if without(Mutant::FirstSiteNamesOwner) => Ok(ids.into_iter().flatten().next()),
-            _ => Ok(ids.into_iter().flatten().max_by_key(|id| id.turn)),
+            _ => Ok(ids.into_iter().flatten().collect()),
         }
     }
 
-    /// Makes sure that a site is the owner's, once, before anything is written to it.
-    pub(super) async fn admit(&self, at: usize) -> Result<(), Trouble> {
-        let Some(claim) = &self.claim else { return Ok(()) };
-        if claim.is_admitted(at) {
-            return Ok(());
-        }
-        let site = &self.sites[at];
-        let mut text = site.get(&claim.name, None).await?;
-        if text.is_none() {
-            let turn = claim.turn.load(Ordering::Relaxed);
-            let new = Id::new(&claim.owner, turn);
-            let new = new.map_err(|why| Trouble::new(Cause::Soon, why))?.text();
-            match site.create(&claim.name, &new).await {
-                Err(trouble) if trouble.cause != Cause::Exists => return Err(trouble),
-                _ => text = site.get(&claim.name, None).await?,
-            }
-        }
-        let text =
-            text.ok_or_else(|| Trouble::new(Cause::Soon, "it does not keep what is written"))?;
-        let mut id = Id::read(&text)?;
-        let turn = claim.turn.load(Ordering::Relaxed);
-        if id.owner != claim.owner && id.turn < turn && !without(Mutant::AbsentSiteNotTold) {
-            // It was away when the place changed its owner.
-            id = Id { owner: claim.owner.clone(), turn, ..id };
-            site.replace(&claim.name, &id.text()).await?;
-        }
-        if id.owner != claim.owner && !without(Mutant::ForeignAdmitted) {
-            return Err(Trouble::new(Cause::Foreign, foreign(&id)));
-        }
-        match claim.admit(id.site, at) {
-            None => Ok(()),
-            Some(other) => Err(Trouble::new(
-                Cause::Foreign,
-                format!(
-                    "this is the same place as {}, by another address, or a copy of it: use a place of its own. If it \
-                     is a copy, remove its object `{}`",
-                    self.sites[other].address(),
-                    claim.name
-                ),
-            )),
+    /// The `id` of one repository; `None` if it has none, and none is expected.
+    async fn read_id(&self, site: &Site) -> Result<Option<Id>, Trouble> {
+        let text = site.get(&self.full(NAME), None).await?;
+        match &self.claim {
+            Some(claim) => claim.check_id(site, text.as_deref()),
+            None => text.map(|text| Id::parse(&text).ok_or_else(unparsable)).transpose(),
         }
     }
+
+    /// Digests of the ownership that the repositories state now, for the record of the first format 2 key.
+    pub(crate) async fn id_digests(&self) -> Result<Vec<String>, Error> {
+        // Signed ones count too: a repository that is unreachable now may state the same without a signature.
+        Ok(self.ids().await?.iter().map(|id| unsigned_digest(NAME, &id.ownership())).collect())
+    }
+
+    /// Fails if another control plane owns the repositories. For a process without keys, which cannot authenticate `id` and so
+    /// must not take it for the news of a promotion.
+    pub(crate) async fn refuse_foreign(&self, owner: &Owner) -> Result<(), Error> {
+        match self.newest().await {
+            Ok(Some(id)) if id.owner != *owner => Err(Error::Refused(foreign(&id))),
+            _ => Ok(()),
+        }
+    }
+}
+
+fn unparsable() -> Trouble {
+    let why = "the object `id` there is of another program: use another path in `address`";
+    Trouble::new(Cause::Foreign, why)
 }
 
 /// Why a place is not to be written to.

@@ -79,10 +79,17 @@ impl Sites {
         self.read_only
     }
 
-    /// These repositories, with the same prefix and retry time, unclaimed.
+    /// These repositories, with the same prefix, retry time and claim.
     pub(super) fn subset(&self, places: &[Place]) -> Result<Self, Error> {
         let (base, patience, read_only) = (self.base.clone(), self.patience, self.read_only);
-        Ok(Self { base, patience, read_only, ..Self::open(places, self.needed.min(places.len()))? })
+        let claim = self.claim.clone();
+        Ok(Self {
+            base,
+            patience,
+            read_only,
+            claim,
+            ..Self::open(places, self.needed.min(places.len()))?
+        })
     }
 
     pub(super) fn ensure_writable(&self) -> Result<(), Error> {

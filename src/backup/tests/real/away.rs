@@ -24,6 +24,8 @@ pub fn member(server: &Postgres) -> Member {
             access: Access::new(quorate_postgres::binaries::major_of(&server.data).unwrap()),
         },
         secrets: vec!["of this test".to_owned()],
+        secret_source: None,
+        user: quorate_postgres::os_user::OsUser::resolve(None).unwrap(),
         note: root.join("note"),
     }
 }

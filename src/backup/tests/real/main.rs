@@ -66,6 +66,7 @@ impl Store {
 
 fn backup(of: &Postgres) -> base::Job {
     base::Job {
+        user: quorate_postgres::os_user::OsUser::resolve(None).unwrap(),
         data: of.data.clone(),
         label: "of tests".to_owned(),
         fast: true,

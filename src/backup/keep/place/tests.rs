@@ -1,0 +1,463 @@
+//! Members that share directories as repositories, without PostgreSQL.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use quorate_domain::types::Timeline;
+use quorate_postgres::access::Access;
+use quorate_postgres::credentials::{Login, Password};
+use quorate_postgres::history::History;
+use quorate_postgres::os_user::OsUser;
+
+use super::*;
+use crate::keys::wrapping::mark;
+use crate::log;
+use crate::member_state::PGDATA_FILE;
+
+const SYSTEM: &str = "7";
+
+struct World {
+    dir: tempfile::TempDir,
+    repositories: usize,
+}
+
+/// A member, and the secrets of its node.
+struct Node {
+    member: Member,
+    secrets: Arc<Mutex<Secrets>>,
+}
+
+impl Node {
+    fn set_secrets(&self, accepted: &[&str], former: Option<&str>) {
+        let accepted = accepted.iter().map(|secret| (*secret).to_owned()).collect();
+        *self.secrets.lock().unwrap() = Secrets { accepted, former: former.map(str::to_owned) };
+    }
+}
+
+impl World {
+    fn new(repositories: usize) -> Self {
+        let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
+        let world = Self { dir, repositories };
+        (0..2).for_each(|index| fs::create_dir(world.repository(index)).unwrap());
+        world
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+
+    fn repository(&self, index: usize) -> PathBuf {
+        self.path(&format!("repository{index}"))
+    }
+
+    fn object(&self, name: &str) -> PathBuf {
+        self.repository(0).join("main").join(SYSTEM).join(name)
+    }
+
+    /// Leaves an empty mount point.
+    fn unmount(&self, index: usize) {
+        fs::rename(self.repository(index), self.path("disk")).unwrap();
+        fs::create_dir(self.repository(index)).unwrap();
+    }
+
+    /// Fails if anything was written below the mount point.
+    fn mount(&self, index: usize) {
+        fs::remove_dir(self.repository(index)).unwrap();
+        fs::rename(self.path("disk"), self.repository(index)).unwrap();
+    }
+
+    /// As a new process has them.
+    fn sites(&self) -> Sites {
+        let address = |index| self.repository(index).display().to_string();
+        let place = |index| crate::Place { address: address(index), ..Default::default() };
+        let places: Vec<_> = (0..self.repositories).map(place).collect();
+        Sites::open(&places, 1).unwrap().patience(Duration::ZERO)
+    }
+
+    fn node(&self, name: &str) -> Node {
+        let data = self.path(name).join("data");
+        fs::create_dir_all(&data).unwrap();
+        fs::write(data.join("postmaster.pid"), "").unwrap();
+        let secrets =
+            Arc::new(Mutex::new(Secrets { accepted: vec!["s1".to_owned()], former: None }));
+        let shared = Arc::clone(&secrets);
+        let member = Member {
+            name: name.to_owned(),
+            cluster: "main".to_owned(),
+            control_plane: "north".to_owned(),
+            server: connect::Target {
+                socket_dir: data.clone(),
+                port: 1,
+                login: Login::new("postgres", Password::new("none").unwrap()).unwrap(),
+                dbname: "postgres".to_owned(),
+                access: Access::new(15),
+            },
+            data,
+            user: OsUser::current().unwrap(),
+            secrets: Vec::new(),
+            secret_source: Some(SecretSource(Arc::new(move || {
+                Some(shared.lock().unwrap().clone())
+            }))),
+            note: self.path(name).join("backup.json"),
+        };
+        Node { member, secrets }
+    }
+
+    async fn try_open(&self, node: &Node) -> Result<RepositoryWatch, Error> {
+        RepositoryWatch::open(&node.member, SYSTEM, &self.sites()).await
+    }
+
+    async fn open(&self, node: &Node) -> RepositoryWatch {
+        self.try_open(node).await.unwrap()
+    }
+
+    async fn accept(&self, node: &Node, index: usize) -> Result<(), Error> {
+        let sites = self.sites();
+        RepositoryWatch::open_for(Purpose::Accept(index), &node.member, SYSTEM, &sites)
+            .await
+            .map(drop)
+    }
+
+    async fn reader(&self, printed: Option<&str>, secret: Option<&str>) -> Result<Place, Error> {
+        let secrets = Vec::from_iter(secret.map(str::to_owned));
+        Place::read(&self.sites().below("main/7"), printed, &secrets).await
+    }
+
+    /// Whether this secret alone opens an object.
+    async fn opens(&self, secret: &str, name: &str) -> bool {
+        match self.reader(None, Some(secret)).await {
+            Ok(place) => can_read(&place, name).await,
+            Err(_) => false,
+        }
+    }
+
+    /// A repository with a format 1 key and unsigned control objects.
+    async fn with_format_1(self) -> Self {
+        let sites = self.sites().below("main/7").claim(owner("north")).await.unwrap();
+        let printed = Keys::new(&[[7; 32]], Default::default()).export(&sites).await.unwrap();
+        Keys::typed(&sites, &printed, &[b"s1"]).await.unwrap();
+        sites.create("timeline/00000002", HISTORY.into()).await.unwrap();
+        self
+    }
+}
+
+const HISTORY: &str = "1\t0/3000000\tno recovery target specified\n";
+
+fn owner(control_plane: &str) -> Owner {
+    let (cluster, system) = ("main".to_owned(), SYSTEM.to_owned());
+    Owner { cluster, system, control_plane: control_plane.to_owned() }
+}
+
+async fn write(watch: &RepositoryWatch, name: &str) -> Result<(), Error> {
+    let Place { sites, seal, .. } = watch.place();
+    sites.create(name, seal.close(name, b"plain").into()).await
+}
+
+async fn can_read(place: &Place, name: &str) -> bool {
+    matches!(place.sites.open_sealed(&place.seal, name, 10).await, Ok(Some(_)))
+}
+
+async fn export(watch: &RepositoryWatch) -> String {
+    watch.place().keys.export(&watch.place().sites).await.unwrap()
+}
+
+async fn is_exported(watch: &RepositoryWatch) -> bool {
+    watch.place().keys.are_exported(&watch.place().sites).await.unwrap()
+}
+
+fn files(dir: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+    entries.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()
+}
+
+fn wrappings(dir: &Path, secret: &str) -> Vec<PathBuf> {
+    let is_for = |path: &PathBuf| path.to_str().unwrap().ends_with(&mark(secret.as_bytes()));
+    files(dir).into_iter().filter(is_for).collect()
+}
+
+#[track_caller]
+fn assert_wrong<T>(result: Result<T, Error>) {
+    match result.map(drop) {
+        Err(Error::WrongRepository { why, .. }) => {
+            assert!(why.contains("accept-repository"), "{why}")
+        }
+        other => panic!("{other:?}"),
+    }
+}
+
+#[tokio::test]
+async fn an_empty_mount_point_is_never_a_new_repository() {
+    let world = World::new(1);
+    let a = world.node("a");
+    let running = world.open(&a).await;
+    write(&running, "wal/1").await.unwrap();
+    world.unmount(0);
+    assert_wrong(world.try_open(&a).await);
+    assert_wrong(Place::read_for(&a.member, SYSTEM, &world.sites()).await);
+    write(&running, "wal/2").await.unwrap_err();
+
+    // A new member has only what its copy of PGDATA says, and an upgraded one only its note.
+    let (joined, upgraded) = (world.node("b"), world.node("c"));
+    fs::copy(a.member.data.join(PGDATA_FILE), joined.member.data.join(PGDATA_FILE)).unwrap();
+    fs::write(&upgraded.member.note, r#"{"log_until": [2, "0/3000000"]}"#).unwrap();
+    assert_wrong(world.try_open(&joined).await);
+    assert_wrong(world.try_open(&upgraded).await);
+
+    world.mount(0);
+    for node in [&a, &joined, &upgraded] {
+        assert!(can_read(world.open(node).await.place(), "wal/1").await);
+    }
+}
+
+#[tokio::test]
+async fn a_running_member_notices_an_emptied_or_different_repository_and_its_return() {
+    let (world, other) = (World::new(1), World::new(1));
+    other.open(&other.node("a")).await;
+    let watch = world.open(&world.node("a")).await;
+    let (prefix, away) = (world.repository(0).join("main"), world.path("away"));
+    fs::rename(&prefix, &away).unwrap();
+    assert_wrong(watch.poll().await);
+    write(&watch, "wal/1").await.unwrap_err();
+    assert!(!prefix.exists());
+
+    fs::rename(other.repository(0).join("main"), &prefix).unwrap();
+    let before = files(&prefix);
+    assert_wrong(watch.poll().await);
+    write(&watch, "wal/1").await.unwrap_err();
+    watch.place().sites.remove(&["id".to_owned()]).await.unwrap_err();
+    assert_eq!((files(&prefix), watch.place().keys.count()), (before, 1));
+
+    fs::remove_dir_all(&prefix).unwrap();
+    fs::rename(&away, &prefix).unwrap();
+    watch.poll().await.unwrap();
+    write(&watch, "wal/1").await.unwrap();
+}
+
+#[tokio::test]
+async fn a_second_repository_can_be_added_and_one_of_two_can_be_missing() {
+    let mut world = World::new(1);
+    let a = world.node("a");
+    world.open(&a).await;
+    world.repositories = 2;
+    assert!(world.open(&a).await.place().sites.may_differ(), "it gets the existing backups");
+    assert_eq!(wrappings(&world.repository(1), "s1").len(), 1);
+    world.unmount(0);
+    let watch = world.open(&a).await;
+    write(&watch, "wal/1").await.unwrap();
+    let health = watch.place().sites.health();
+    assert!(health[0].why.as_ref().unwrap().contains("is missing") && health[1].why.is_none());
+    world.mount(0);
+}
+
+#[tokio::test]
+async fn one_member_accepts_a_replaced_disk_for_all() {
+    let world = World::new(1);
+    let (a, b, down) = (world.node("a"), world.node("b"), world.node("c"));
+    let printed = export(&world.open(&a).await).await;
+    let running = world.open(&b).await;
+    world.open(&down).await;
+    fs::rename(world.repository(0).join("main"), world.path("old")).unwrap();
+    assert_wrong(running.poll().await);
+    world.accept(&a, 0).await.unwrap();
+    assert!(running.poll().await.unwrap_err().to_string().contains("archiving restarts"));
+    write(&world.open(&b).await, "wal/1").await.unwrap();
+    write(&world.open(&down).await, "wal/2").await.unwrap();
+    assert!(can_read(&world.reader(Some(&printed), None).await.unwrap(), "wal/2").await);
+
+    // Now the old disk is the wrong one, until it is accepted in turn.
+    fs::remove_dir_all(world.repository(0).join("main")).unwrap();
+    fs::rename(world.path("old"), world.repository(0).join("main")).unwrap();
+    assert_wrong(world.try_open(&b).await);
+    world.accept(&down, 0).await.unwrap();
+    world.open(&b).await;
+    let mut stranger = world.node("d");
+    stranger.member.control_plane = "south".to_owned();
+    assert!(world.accept(&stranger, 0).await.unwrap_err().to_string().contains("belongs to"));
+}
+
+#[tokio::test]
+async fn the_old_secret_opens_nothing_written_after_the_change() {
+    for world in [World::new(1), World::new(1).with_format_1().await] {
+        let (a, b) = (world.node("a"), world.node("b"));
+        let (first, second) = (world.open(&a).await, world.open(&b).await);
+        write(&first, "wal/before").await.unwrap();
+        let printed = export(&first).await;
+        let old: Vec<_> = wrappings(&world.repository(0), "s1");
+        let old: Vec<_> = old.iter().map(|path| (path, fs::read(path).unwrap())).collect();
+        for (node, watch) in [(&a, &first), (&b, &second)] {
+            node.set_secrets(&["s2", "s1"], None);
+            assert!(!watch.poll().await.unwrap());
+        }
+        assert!(world.opens("s1", "wal/before").await && world.opens("s2", "wal/before").await);
+
+        a.set_secrets(&["s2"], Some("s1"));
+        assert!(first.poll().await.unwrap());
+        // This node has not heard yet that the change is complete.
+        assert!(second.poll().await.unwrap());
+        write(&second, "wal/after").await.unwrap();
+        b.set_secrets(&["s2"], Some("s1"));
+        assert!(!second.poll().await.unwrap(), "one new key for all");
+        // Somebody puts the old secret back on one node.
+        b.set_secrets(&["s1", "s2"], Some("s1"));
+        assert!(!second.poll().await.unwrap());
+        assert!(wrappings(&world.repository(0), "s1").is_empty());
+        assert!(world.opens("s2", "wal/before").await && world.opens("s2", "wal/after").await);
+        assert!(!is_exported(&first).await);
+
+        // As in a repository that forbids deletion.
+        for (path, content) in &old {
+            fs::write(path, content).unwrap();
+        }
+        assert!(world.opens("s1", "wal/before").await && !world.opens("s1", "wal/after").await);
+        assert!(!first.poll().await.unwrap());
+        let stale = world.reader(Some(&printed), None).await.unwrap();
+        assert!(can_read(&stale, "wal/before").await && !can_read(&stale, "wal/after").await);
+        stale.keys.require_newest().unwrap_err();
+        let removed_host = world.try_open(&world.node("c")).await.map(drop).unwrap_err();
+        assert!(removed_host.to_string().contains("newer encryption key"), "{removed_host}");
+    }
+}
+
+#[tokio::test]
+async fn two_changes_of_the_secret_survive_an_absent_repository_and_restarts() {
+    let world = World::new(1);
+    let a = world.node("a");
+    write(&world.open(&a).await, "wal/before").await.unwrap();
+    world.unmount(0);
+    for (new, former) in [("s2", "s1"), ("s3", "s2")] {
+        a.set_secrets(&[new], Some(former));
+        assert_wrong(world.try_open(&a).await);
+    }
+    world.mount(0);
+    write(&world.open(&a).await, "wal/after").await.unwrap();
+    assert!(world.opens("s3", "wal/before").await && world.opens("s3", "wal/after").await);
+    assert!(!world.opens("s1", "wal/after").await && !world.opens("s2", "wal/after").await);
+}
+
+#[tokio::test]
+async fn an_interrupted_rotation_is_completed_with_the_same_key() {
+    let world = World::new(1);
+    let a = world.node("a");
+    world.open(&a).await;
+    let state = a.member.note.with_file_name("repositories.json");
+    let old = [state, wrappings(&world.repository(0), "s1").remove(0)];
+    let old = old.map(|path| (fs::read(&path).unwrap(), path));
+    a.set_secrets(&["s2"], Some("s1"));
+    let key = world.open(&a).await.place().keys.number();
+    // As after a crash before and after the new wrapping was written.
+    for is_wrapped in [true, false] {
+        for (content, path) in &old {
+            fs::write(path, content).unwrap();
+        }
+        if !is_wrapped {
+            wrappings(&world.object(&format!("key/{key}")), "s2")
+                .iter()
+                .for_each(|path| fs::remove_file(path).unwrap());
+        }
+        assert_eq!(world.open(&a).await.place().keys.number(), key);
+        assert!(wrappings(&world.repository(0), "s1").is_empty());
+    }
+}
+
+#[tokio::test]
+async fn neither_an_upgrade_nor_an_abandoned_change_begins_a_new_key() {
+    let world = World::new(1).with_format_1().await;
+    let a = world.node("a");
+    // The secret was changed before the upgrade.
+    a.set_secrets(&["s2"], Some("s1"));
+    let watch = world.open(&a).await;
+    for accepted in [&["typo", "s2"][..], &["s2"]] {
+        a.set_secrets(accepted, Some("s1"));
+        watch.poll().await.unwrap();
+    }
+    assert_eq!(world.open(&a).await.place().keys.generation(), 0);
+    assert!(wrappings(&world.repository(0), "typo").is_empty());
+}
+
+#[tokio::test]
+async fn running_members_and_readers_follow_a_rotation() {
+    let world = World::new(2);
+    let (a, b) = (world.node("a"), world.node("b"));
+    let (first, second) = (world.open(&a).await, world.open(&b).await);
+    let leaked = export(&first).await;
+    let reader = world.reader(None, Some("s1")).await.unwrap();
+    let follower = world.reader(Some(&leaked), None).await.unwrap();
+    write(&first, "wal/0").await.unwrap();
+    for generation in 2..6 {
+        first.rotate_key().await.unwrap();
+        assert!(second.poll().await.unwrap());
+        assert_eq!(second.place().keys.generation(), generation);
+        let name = format!("wal/{generation}");
+        write(&second, &name).await.unwrap();
+        assert!(can_read(&reader, &name).await && !can_read(&follower, &name).await);
+    }
+    follower.keys.require_newest().unwrap_err();
+    assert!(!is_exported(&second).await);
+    let current = world.reader(Some(&export(&first).await), None).await.unwrap();
+    assert!(can_read(&current, "wal/0").await && can_read(&current, "wal/5").await);
+
+    // A member that has seen a key does not fall back to the leaked one when it is removed, and repairs the repositories.
+    let key = first.place().keys.number();
+    for index in 0..2 {
+        let folder = world.repository(index).join("main/7/key").join(&key);
+        files(&folder).iter().for_each(|path| fs::write(path, "x").unwrap());
+        if index == 1 {
+            fs::remove_dir_all(folder).unwrap();
+        }
+    }
+    assert!(!world.opens("s1", "wal/5").await);
+    assert_eq!(world.open(&b).await.place().keys.number(), key);
+    assert_eq!(wrappings(&world.repository(1), "s1").len(), 5);
+    fs::remove_dir_all(world.repository(1).join("main/7/key")).unwrap();
+    assert!(world.opens("s1", "wal/5").await);
+}
+
+#[tokio::test]
+async fn forged_control_objects_are_refused_with_or_without_a_signature() {
+    let world = World::new(1).with_format_1().await;
+    let a = world.node("a");
+    let watch = world.open(&a).await;
+    let sites = &watch.place().sites;
+    let third = History::parse(Timeline(3), &format!("{HISTORY}2\t0/4000000\tx\n")).unwrap();
+    sites.create("timeline/00000003", log::signed_history(sites, &third)).await.unwrap();
+    let signed = fs::read_to_string(world.object("timeline/00000003")).unwrap();
+    assert_eq!(History::parse(Timeline(3), &signed).unwrap(), third, "a comment to older versions");
+    watch.rotate_key().await.unwrap();
+    let reader = world.reader(Some(&export(&watch).await), None).await.unwrap();
+    let history = async |timeline| log::history_text(&reader.sites, Timeline(timeline)).await;
+    assert_eq!(history(2).await.unwrap().unwrap(), HISTORY);
+    assert_eq!(history(3).await.unwrap().unwrap(), third.render());
+    let forgeries = [
+        (2, HISTORY.replace("0/3", "0/2")),
+        (3, signed.replace("0/4", "0/5")),
+        (3, third.render().replace("0/4", "0/5")),
+        (3, String::new()),
+        (4, signed.clone()),
+        (4, third.render()),
+    ];
+    for (timeline, forged) in forgeries {
+        fs::write(world.object(&format!("timeline/{timeline:08X}")), &forged).unwrap();
+        assert!(matches!(history(timeline).await, Err(Error::Damaged { .. })), "{forged}");
+    }
+
+    let unsigned = fs::read_to_string(world.object("id")).unwrap();
+    let deposing = unsigned.replace("\"north\"", "\"south\",\"turn\":9");
+    fs::write(world.object("id"), &deposing).unwrap();
+    sites.confirm().await.unwrap();
+    assert_wrong(watch.poll().await);
+    assert_wrong(world.try_open(&world.node("new")).await);
+    reader.sites.owner().await.unwrap_err();
+
+    // A real promotion deposes, and its `id` cannot be replayed after the way back.
+    fs::write(world.object("id"), &unsigned).unwrap();
+    reader.sites.take_over(owner("south"), 3).await.unwrap();
+    assert!(matches!(watch.poll().await, Err(Error::Deposed { .. })));
+    let replayed = fs::read_to_string(world.object("id")).unwrap();
+    reader.sites.take_over(owner("north"), 3).await.unwrap();
+    world.open(&a).await;
+    for forged in [replayed.clone(), replayed.replace("\"turn\":", "\"turn\":9")] {
+        fs::write(world.object("id"), forged).unwrap();
+        assert_wrong(world.try_open(&a).await);
+    }
+}

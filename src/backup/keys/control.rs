@@ -1,0 +1,48 @@
+//! Authenticates the control objects, `id` and `timeline/`, which are not encrypted.
+//!
+//! A signature has one MAC for each key that the writer knew, and any of them suffices. A cluster that lacks the newest key
+//! must still be able to learn that another data center was promoted.
+
+use ring::{digest, hmac};
+
+use super::Keys;
+use super::material::{hex, number, unhex};
+
+fn message(name: &str, content: &[u8]) -> Vec<u8> {
+    [b"quorate backup control\0", name.as_bytes(), b"\0", content].concat()
+}
+
+/// Identifies an unsigned control object in the record of a key.
+pub(crate) fn unsigned_digest(name: &str, content: &[u8]) -> String {
+    hex(&digest::digest(&digest::SHA256, &message(name, content)).as_ref()[..16])
+}
+
+impl Keys {
+    /// The signature of a control object: `NUMBER:MAC` for each key, separated by spaces.
+    pub(crate) fn sign(&self, name: &str, content: &[u8]) -> String {
+        let message = message(name, content);
+        let macs = self.seal.keys().into_iter().map(|key| {
+            let mac = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), &message);
+            format!("{}:{}", number(&key), hex(mac.as_ref()))
+        });
+        macs.collect::<Vec<_>>().join(" ")
+    }
+
+    /// Whether one of these keys made the signature.
+    pub(crate) fn verify(&self, name: &str, content: &[u8], signature: &str) -> bool {
+        let (message, keys) = (message(name, content), self.seal.keys());
+        let mut macs = signature.split(' ').filter_map(|mac| mac.split_once(':'));
+        macs.any(|(signer, mac)| {
+            let key = keys.iter().find(|key| number(key) == signer);
+            key.zip(unhex(mac)).is_some_and(|(key, mac)| {
+                hmac::verify(&hmac::Key::new(hmac::HMAC_SHA256, key), &message, &mac).is_ok()
+            })
+        })
+    }
+
+    /// Whether a control object counts without a signature: there are only format 1 keys, so versions that do not sign may
+    /// be writing, or it had this content when the first format 2 key was created.
+    pub(crate) fn allows_unsigned(&self, name: &str, content: &[u8]) -> bool {
+        self.generation() == 0 || self.state().unsigned.contains(&unsigned_digest(name, content))
+    }
+}

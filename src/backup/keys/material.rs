@@ -1,0 +1,79 @@
+//! The 32 bytes of an encryption key.
+//!
+//! A format 1 key is random. A format 2 key carries its generation and a check value. The order of keys, and the duty to
+//! authenticate control objects, therefore come with the key itself: nothing in the repository can be removed to undo them.
+//!
+//! ```text
+//!   0..24   secret
+//!   24..28  generation, big-endian, from 1
+//!   28..32  check value of the bytes before it
+//! ```
+
+use std::fmt::Write as _;
+
+use ring::hmac;
+
+use crate::{Error, Seal};
+
+/// An encryption key.
+pub(crate) type Key = [u8; 32];
+
+const GENERATION_AT: usize = 24;
+const CHECK_AT: usize = 28;
+
+/// HMAC-SHA256 of a label.
+pub(super) fn derived(key: &[u8], label: impl AsRef<[u8]>) -> [u8; 32] {
+    let key = hmac::Key::new(hmac::HMAC_SHA256, key);
+    hmac::sign(&key, label.as_ref()).as_ref().try_into().expect("SHA-256 has 32 bytes")
+}
+
+pub(crate) fn hex(bytes: &[u8]) -> String {
+    bytes.iter().fold(String::new(), |mut text, byte| {
+        let _ = write!(text, "{byte:02x}");
+        text
+    })
+}
+
+/// The inverse of [`hex`], for 32 bytes.
+pub(crate) fn unhex(text: &str) -> Option<[u8; 32]> {
+    let byte = |at: usize| u8::from_str_radix(text.get(at * 2..at * 2 + 2)?, 16).ok();
+    let bytes: Option<Vec<_>> = (0..32).map(byte).collect();
+    bytes.filter(|_| text.len() == 64)?.try_into().ok()
+}
+
+/// The number that identifies a key in names and messages.
+pub(crate) fn number(key: &Key) -> String {
+    hex(&Seal::number(key))
+}
+
+fn check_value(key: &Key) -> [u8; 4] {
+    *derived(&key[..CHECK_AT], "quorate backup key format 2").first_chunk().expect("it is longer")
+}
+
+/// The generation of a key; 0 for format 1.
+pub(crate) fn generation(key: &Key) -> u32 {
+    let generation = *key[GENERATION_AT..].first_chunk().expect("it is longer");
+    if key[CHECK_AT..] == check_value(key) { u32::from_be_bytes(generation) } else { 0 }
+}
+
+fn with_generation(mut key: Key, generation: u32) -> Key {
+    key[GENERATION_AT..CHECK_AT].copy_from_slice(&generation.to_be_bytes());
+    let check = check_value(&key);
+    key[CHECK_AT..].copy_from_slice(&check);
+    key
+}
+
+/// The first key of a new repository.
+pub(super) fn first_key() -> Result<Key, Error> {
+    let mut key = [0; 32];
+    getrandom::fill(&mut key)
+        .map_err(|error| Error::Refused(format!("could not generate a key: {error}")))?;
+    Ok(with_generation(key, 1))
+}
+
+/// The successor of a key. It takes both that key and the secret, so neither a printed key nor a retired secret yields it.
+/// Members that rotate at the same time, or again after a crash, arrive at the same one.
+pub(crate) fn next_key(newest: &Key, secret: &[u8]) -> Key {
+    let key = derived(secret, [b"quorate backup next key\0", &newest[..]].concat());
+    with_generation(key, generation(newest).saturating_add(1))
+}

@@ -1,0 +1,81 @@
+//! Key wrapping, and the names of the objects under `key/`.
+
+use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+
+use super::material::{Key, derived, generation, hex, number};
+
+/// The last part of the name of the marker that a key was printed.
+const PRINTED: &str = "people";
+const RECORD_PREFIX: &str = "generation-";
+/// Versions that only know format 1 do not find a wrapping with this prefix, so they cannot write with its key.
+const WRAPPING_PREFIX: &str = "secret-";
+
+/// An object under `key/NUMBER/`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum KeyObject<'a> {
+    /// The key, wrapped for the secret with this mark.
+    Wrapping(&'a str),
+    /// The record of a format 2 key, with its generation.
+    Record(u32),
+    /// The marker that the key was printed.
+    Printed,
+}
+
+/// The key number and the kind of an object; `None` for any other name.
+pub(super) fn parse(name: &str) -> Option<(&str, KeyObject<'_>)> {
+    let (number, rest) = name.strip_prefix("key/")?.split_once('/')?;
+    let object = match rest.strip_prefix(RECORD_PREFIX) {
+        Some(generation) => KeyObject::Record(generation.parse().ok()?),
+        None if rest == PRINTED => KeyObject::Printed,
+        None => KeyObject::Wrapping(rest.strip_prefix(WRAPPING_PREFIX).unwrap_or(rest)),
+    };
+    Some((number, object))
+}
+
+pub(super) fn wrapping_name(key: &Key, mark: &str) -> String {
+    let prefix = if generation(key) > 0 { WRAPPING_PREFIX } else { "" };
+    format!("key/{}/{prefix}{mark}", number(key))
+}
+
+/// `None` for a format 1 key, which has no record.
+pub(crate) fn record_name(key: &Key) -> Option<String> {
+    let generation = generation(key);
+    (generation > 0).then(|| format!("key/{}/{RECORD_PREFIX}{generation:08}", number(key)))
+}
+
+pub(super) fn printed_name(key: &Key) -> String {
+    format!("key/{}/{PRINTED}", number(key))
+}
+
+/// Identifies a secret in object names without revealing it.
+pub(crate) fn mark(secret: &[u8]) -> String {
+    hex(&derived(secret, "quorate backup mark")[..8])
+}
+
+/// The key-encryption key of a secret.
+fn wrapper(secret: &[u8]) -> ([u8; 32], LessSafeKey) {
+    let key = derived(secret, "quorate backup wrapping");
+    let cipher = UnboundKey::new(&AES_256_GCM, &key).expect("a key of AES-256 has 32 bytes");
+    (key, LessSafeKey::new(cipher))
+}
+
+/// The nonce is derived from both keys, so that every member writes the same bytes.
+pub(super) fn wrap(secret: &[u8], name: &str, key: &[u8; 32]) -> Vec<u8> {
+    let (outer, cipher) = wrapper(secret);
+    let nonce: [u8; NONCE_LEN] = {
+        let both = [&outer[..], &key[..]].concat();
+        derived(&both, "nonce").first_chunk().copied().expect("it is longer")
+    };
+    let mut wrapped = key.to_vec();
+    let (unique, about) = (Nonce::assume_unique_for_key(nonce), Aad::from(name.as_bytes()));
+    cipher.seal_in_place_append_tag(unique, about, &mut wrapped).expect("it is not that long");
+    [&nonce[..], &wrapped[..]].concat()
+}
+
+pub(super) fn unwrap(secret: &[u8], name: &str, wrapped: &[u8]) -> Option<[u8; 32]> {
+    let (nonce, rest) = wrapped.split_first_chunk::<NONCE_LEN>()?;
+    let (unique, about) = (Nonce::assume_unique_for_key(*nonce), Aad::from(name.as_bytes()));
+    let mut rest = rest.to_vec();
+    let key = wrapper(secret).1.open_in_place(unique, about, &mut rest).ok()?;
+    (&*key).try_into().ok()
+}

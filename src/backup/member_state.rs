@@ -1,0 +1,187 @@
+//! The repositories and keys that a member remembers across restarts.
+//!
+//! Without it an empty mount point would look like a new repository, and a repository that is unreachable during two changes
+//! of the secret would be left with keys that no node can unwrap.
+//!
+//! The state is in a file beside the member that only the node's user can read. The identities, but never the keys, are also
+//! in PGDATA, from where `pg_basebackup` and `pg_rewind` carry them to members that have not seen the repositories yet.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::PathBuf;
+
+use quorate_domain::backup::Note;
+use quorate_host::small_file;
+use serde::{Deserialize, Serialize};
+use tracing::warn;
+
+use crate::files;
+use crate::keep::{Member, Secrets};
+use crate::keys::material::{hex, unhex};
+use crate::keys::wrapping::mark;
+use crate::keys::{Keys, SecretPolicy};
+
+const STATE_FILE: &str = "repositories.json";
+/// The file in PGDATA. Base backups leave it out.
+pub(crate) const PGDATA_FILE: &str = "quorate.repositories";
+const PGDATA_FILE_BYTES_MAX: u64 = 1 << 20;
+
+/// Which repository is expected at a location.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Identity {
+    /// The random number in its object `id`.
+    pub id: String,
+    /// When an operator accepted it, in Unix milliseconds. One that was accepted later may replace it.
+    pub accepted: u64,
+    /// The last change of its owner.
+    pub turn: u64,
+}
+
+/// Identities by location.
+pub(crate) type Identities = BTreeMap<String, Identity>;
+
+/// The content of the state file.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct MemberState {
+    /// The system identifier of the cluster that the rest is about.
+    pub system: String,
+    pub repositories: Identities,
+    /// Encryption keys, in hexadecimal.
+    keys: Vec<String>,
+    /// Digests of the control objects that are valid without a signature.
+    unsigned: BTreeSet<String>,
+    /// Marks of secrets: the one in force, those that it has replaced, and all that this node ever accepted.
+    secret_in_force: Option<String>,
+    retired_secrets: BTreeSet<String>,
+    seen_secrets: BTreeSet<String>,
+    /// The member has archived WAL before, but it is not known where to.
+    #[serde(skip)]
+    pub has_unknown_repository: bool,
+}
+
+/// The content of the file in PGDATA.
+#[derive(Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+struct Inherited {
+    system: String,
+    repositories: Identities,
+}
+
+fn state_path(member: &Member) -> PathBuf {
+    member.note.with_file_name(STATE_FILE)
+}
+
+fn read_inherited(member: &Member) -> Option<Inherited> {
+    let content = files::read(&member.user, &member.data.join(PGDATA_FILE), PGDATA_FILE_BYTES_MAX);
+    serde_json::from_slice(&content.ok()??).ok()
+}
+
+/// Versions without a state file leave only this trace of a repository.
+fn has_archived(member: &Member) -> bool {
+    let note = small_file::read(&member.note).ok().flatten();
+    let note = note.and_then(|text| serde_json::from_str::<Note>(&text).ok());
+    note.is_some_and(|note| note.log_until.is_some())
+}
+
+impl MemberState {
+    /// The state for the cluster with this system identifier; with `None`, for the cluster that was backed up last. Blocks.
+    pub(crate) fn load(member: &Member, system: Option<&str>) -> Self {
+        let path = state_path(member);
+        let parse = |text: String| serde_json::from_str::<Self>(&text).map_err(io::Error::from);
+        let unknown = |has_unknown_repository| Self { has_unknown_repository, ..Self::default() };
+        let mut state = match small_file::read(&path).and_then(|text| text.map(parse).transpose()) {
+            Ok(Some(state)) if system.is_none_or(|system| system == state.system) => state,
+            Ok(Some(_)) => Self::default(),
+            Ok(None) => unknown(has_archived(member)),
+            Err(error) => {
+                warn!(%error, file = %path.display(), "could not read the list of known repositories");
+                unknown(true)
+            }
+        };
+        if let Some(system) = system {
+            system.clone_into(&mut state.system);
+        }
+        let is_own =
+            |inherited: &Inherited| state.system.is_empty() || inherited.system == state.system;
+        if let Some(inherited) = read_inherited(member).filter(is_own) {
+            state.system = inherited.system;
+            for (location, identity) in inherited.repositories {
+                state.repositories.entry(location).or_insert(identity);
+            }
+        }
+        state
+    }
+
+    /// Writes the files that differ. Blocks.
+    pub(crate) fn save(&self, member: &Member) -> io::Result<()> {
+        let (path, text) = (state_path(member), serde_json::to_string(self)?);
+        if small_file::read(&path).ok().flatten().is_none_or(|old| old != text) {
+            small_file::write(&path, &text, 0o600)?;
+        }
+        let inherited =
+            Inherited { system: self.system.clone(), repositories: self.repositories.clone() };
+        // Without a running server PGDATA may be the empty target of a copy.
+        let is_running = member.data.join("postmaster.pid").exists();
+        if is_running && read_inherited(member).as_ref() != Some(&inherited) {
+            write_inherited(member, &serde_json::to_string(&inherited)?)?;
+        }
+        Ok(())
+    }
+
+    /// The remembered keys.
+    pub(crate) fn keys(&self) -> Keys {
+        let keys: Vec<_> = self.keys.iter().filter_map(|key| unhex(key)).collect();
+        Keys::new(&keys, self.unsigned.clone())
+    }
+
+    pub(crate) fn remember_keys(&mut self, keys: &Keys) {
+        self.keys = keys.seal().keys().iter().map(|key| hex(key)).collect();
+        self.unsigned = keys.unsigned();
+    }
+
+    /// Notes the node's current secrets, and derives how `keys` are to use them.
+    pub(crate) fn observe(&mut self, secrets: &Secrets, keys: &Keys) -> SecretPolicy {
+        let bytes = |secret: &String| secret.as_bytes().to_vec();
+        let accepted: Vec<_> = secrets.accepted.iter().map(bytes).collect();
+        let former = secrets.former.as_ref().map(bytes);
+        let accepted_marks: BTreeSet<_> = accepted.iter().map(|secret| mark(secret)).collect();
+        let in_force = accepted.last().map(|secret| mark(secret));
+        self.retired_secrets.extend(std::mem::replace(&mut self.secret_in_force, in_force.clone()));
+        // With format 1 keys the change may date from before the upgrade. A rotation now would lock out the nodes that have
+        // not been upgraded yet.
+        if keys.generation() > 0 {
+            self.retired_secrets.extend(former.as_deref().map(mark));
+        }
+        self.retired_secrets.retain(|retired| Some(retired) != in_force.as_ref());
+        self.seen_secrets.extend(accepted_marks.iter().cloned());
+
+        let retired = self.retired_secrets.clone();
+        let is_trusted = |secret: &Vec<u8>| !retired.contains(&mark(secret));
+        let wrapping: Vec<_> = accepted.into_iter().filter(is_trusted).collect();
+        // Whoever holds a retired secret could plant a key that is wrapped for it.
+        let former = former.filter(|secret| self.keys.is_empty() || is_trusted(secret));
+        SecretPolicy {
+            opening: wrapping.iter().cloned().chain(former).collect(),
+            wrapping,
+            obsolete: &(&self.seen_secrets - &accepted_marks) | &retired,
+            retired,
+        }
+    }
+}
+
+/// Replaces the file in PGDATA. The temporary name is one that base backups leave out.
+fn write_inherited(member: &Member, text: &str) -> io::Result<()> {
+    let path = member.data.join(PGDATA_FILE);
+    let temporary = member.data.join(format!("{PGDATA_FILE}.quorate-tmp"));
+    member.user.with_file_rights(|| {
+        drop(std::fs::remove_file(&temporary));
+        let mut options = std::fs::File::options();
+        let mut file = options.write(true).create_new(true).mode(0o600).open(&temporary)?;
+        file.write_all(text.as_bytes())?;
+        file.sync_all()?;
+        std::fs::rename(&temporary, path)
+    })?
+}

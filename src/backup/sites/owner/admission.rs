@@ -1,0 +1,396 @@
+//! The checks before a write: the location holds the known repository, the cluster owns it, and it has all keys.
+//!
+//! A directory is checked before every write, since its file system can be mounted or unmounted at any time. A bucket charges
+//! for requests, so its check holds for a few seconds.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use tokio::time::Instant;
+use tracing::info;
+
+use super::{Claim, Id, NAME, Owner, foreign};
+use crate::member_state::Identities;
+use crate::mutant::{Mutant, without};
+use crate::sites::site::Site;
+use crate::sites::trouble::{Cause, Trouble};
+use crate::{Error, Keys, Sites};
+
+/// How long the check of a bucket holds.
+const BUCKET_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The results of the checks, by location.
+#[derive(Debug, Default)]
+pub(super) struct Admissions {
+    pub known: Identities,
+    /// When a repository last passed, and how many keys there were.
+    passed: BTreeMap<String, (Instant, usize)>,
+    /// When a location was last found not to hold the known repository, and why.
+    rejected: BTreeMap<String, (Instant, String)>,
+    /// The location of each admitted repository, by its ID.
+    locations: BTreeMap<String, String>,
+    /// An operator has accepted a new repository since this claim was made.
+    is_replaced: bool,
+    /// A check has found another owner, and nobody has acted on it yet.
+    has_met_other_owner: bool,
+    /// Objects under `key/` that were verified, by location and name.
+    pub verified: BTreeSet<(String, String)>,
+    /// Wrappings whose removal was requested. A repository may refuse it, so each is tried once.
+    pub removed: BTreeSet<(String, String)>,
+}
+
+impl Admissions {
+    pub(super) fn new(known: Identities) -> Self {
+        Self { known, ..Self::default() }
+    }
+}
+
+/// Tells configured repositories apart: two stores can have a bucket of the same name.
+pub(super) fn location(site: &Site) -> String {
+    let address = site.address().trim_end_matches('/');
+    match &site.place().endpoint {
+        Some(endpoint) => format!("{address} at {}", endpoint.trim_end_matches('/')),
+        None => address.to_owned(),
+    }
+}
+
+fn check_interval(site: &Site) -> Duration {
+    let is_bucket = site.address().contains("://") && !site.address().starts_with("file://");
+    if is_bucket { BUCKET_CHECK_INTERVAL } else { Duration::ZERO }
+}
+
+impl Claim {
+    fn reject(&self, site: &Site, problem: &str) -> Trouble {
+        let cluster = self.base.split('/').next().unwrap_or_default();
+        let why = format!(
+            "{problem}, so nothing is written there. Hint: mount its file system, or check `address`. To use the location \
+             as it is now, run `hactl backup accept-repository {} --cluster {cluster}`",
+            site.address()
+        );
+        let mut admissions = self.admissions();
+        admissions.passed.remove(&location(site));
+        admissions.rejected.insert(location(site), (Instant::now(), why.clone()));
+        Trouble::new(Cause::Lasting, why)
+    }
+
+    /// Parses an `id` and compares it with the known one, which needs no key.
+    fn check_identity(&self, site: &Site, text: Option<&[u8]>) -> Result<Option<Id>, Trouble> {
+        let known = self.admissions().known.get(&location(site)).cloned();
+        let problem = match (text.map(Id::parse), known) {
+            (None, None) => return Ok(None),
+            (None, Some(known)) => {
+                format!(
+                    "backup repository {} is missing: the location is empty or has no object `id`",
+                    known.id
+                )
+            }
+            (Some(None), _) => {
+                "the object `id` is damaged or belongs to another program".to_owned()
+            }
+            (Some(Some(id)), Some(known))
+                if id.site != known.id && id.accepted <= known.accepted =>
+            {
+                format!("the location holds backup repository {} instead of {}", id.site, known.id)
+            }
+            (Some(Some(id)), Some(known)) if id.site == known.id && id.turn < known.turn => {
+                "the object `id` was replaced by an older version".to_owned()
+            }
+            (Some(id), _) => return Ok(id),
+        };
+        Err(self.reject(site, &problem))
+    }
+
+    /// Like `check_identity`, and authenticates it.
+    pub(super) fn check_id(&self, site: &Site, text: Option<&[u8]>) -> Result<Option<Id>, Trouble> {
+        match self.check_identity(site, text)? {
+            Some(id) if !id.is_authentic(self.keys.as_ref()) => {
+                Err(self.reject(site, "the object `id` was not signed with a key of this cluster"))
+            }
+            id => Ok(id),
+        }
+    }
+
+    /// Records that a repository has passed, unless another address has led to it before.
+    fn pass(&self, site: &Site, id: &Id, key_count: usize) -> Result<(), Trouble> {
+        let (mut admissions, here) = (self.admissions(), location(site));
+        let first = admissions.locations.entry(id.site.clone()).or_insert_with(|| here.clone());
+        if *first != here {
+            let why = format!(
+                "this is the same place as {first}, by another address, or a copy of it: use a place of its own. If it \
+                 is a copy, remove its object `{}`",
+                self.full(NAME)
+            );
+            return Err(Trouble::new(Cause::Foreign, why));
+        }
+        let before = admissions.known.insert(here.clone(), id.identity());
+        let was_rejected = admissions.rejected.remove(&here).is_some();
+        let is_replaced = before.is_some_and(|before| before.id != id.site);
+        if is_replaced {
+            info!(repository = site.address(), id = id.site, "using the accepted repository");
+            admissions.is_replaced = true;
+        }
+        if is_replaced || was_rejected {
+            site.doubt();
+        }
+        admissions.passed.insert(here, (Instant::now(), key_count));
+        Ok(())
+    }
+
+    async fn admit(&self, site: &Site, owner: &Owner) -> Result<(), Trouble> {
+        let (name, keys) = (self.full(NAME), self.keys.as_ref());
+        let mut text = site.get(&name, None).await?;
+        self.check_identity(site, text.as_deref())?;
+        // After `id`: its writer stored the key that signed it first.
+        let mut listed = self.load_keys(site).await?;
+        if text.is_none() {
+            self.store_keys(site, &listed).await?;
+            let new = Id::new(owner, self.turn.load(Ordering::Relaxed))?;
+            match site.create(&name, &new.text(keys)).await {
+                Err(trouble) if trouble.cause != Cause::Exists => return Err(trouble),
+                _ => text = site.get(&name, None).await?,
+            }
+            listed = self.load_keys(site).await?;
+        }
+        let id = self.check_id(site, text.as_deref())?;
+        let mut id =
+            id.ok_or_else(|| Trouble::new(Cause::Soon, "it does not keep what is written"))?;
+        let turn = self.turn.load(Ordering::Relaxed);
+        if id.owner != *owner && id.turn < turn && !without(Mutant::AbsentSiteNotTold) {
+            // It was unreachable when the owner changed.
+            id = Id { owner: owner.clone(), turn, ..id };
+            site.replace(&name, &id.text(keys)).await?;
+        }
+        if id.owner != *owner && !without(Mutant::ForeignAdmitted) {
+            let mut admissions = self.admissions();
+            admissions.passed.remove(&location(site));
+            admissions.has_met_other_owner = true;
+            return Err(Trouble::new(Cause::Foreign, foreign(&id)));
+        }
+        let key_count = keys.map_or(0, Keys::count);
+        self.store_keys(site, &listed).await?;
+        self.pass(site, &id, key_count)
+    }
+
+    /// The result of a check that still holds.
+    fn recent_result(&self, site: &Site) -> Option<Result<(), Trouble>> {
+        let key_count = self.keys.as_ref().map_or(0, Keys::count);
+        let (admissions, here) = (self.admissions(), location(site));
+        let holds = |at: &Instant| at.elapsed() < check_interval(site);
+        if let Some((at, why)) = admissions.rejected.get(&here) {
+            return holds(at).then(|| Err(Trouble::new(Cause::Lasting, why.clone())));
+        }
+        let (at, count) = admissions.passed.get(&here)?;
+        (holds(at) && *count == key_count).then_some(Ok(()))
+    }
+
+    /// Loads the keys of a repository, unless it is not the known one.
+    async fn inspect(&self, site: &Site) -> Result<(), Trouble> {
+        let text = site.get(&self.full(NAME), None).await?;
+        self.check_identity(site, text.as_deref())?;
+        self.load_keys(site).await.map(drop)
+    }
+
+    /// The error for a reader if a location is empty or holds another repository than the known one. A lost or damaged `id`
+    /// alone must not keep anybody from restoring.
+    async fn wrong_location(&self, site: &Site) -> Option<Error> {
+        let known = self.admissions().known.get(&location(site))?.id.clone();
+        let text = site.get(&self.full(NAME), None).await.ok()?;
+        let why = self.check_identity(site, text.as_deref()).err()?.why;
+        let is_wrong = match text {
+            Some(text) => Id::parse(&text).is_some_and(|id| id.site != known),
+            None => site.list(&self.full("backup"), "").await.ok()?.is_empty(),
+        };
+        is_wrong.then(|| Error::WrongRepository { site: site.address().to_owned(), why })
+    }
+}
+
+impl Sites {
+    /// Checks a repository before a write to it.
+    pub(in crate::sites) async fn admit(&self, at: usize) -> Result<(), Trouble> {
+        let site = &self.sites[at];
+        let Some(claim) = &self.claim else { return Ok(()) };
+        let Some(owner) = &claim.owner else { return Ok(()) };
+        match claim.recent_result(site) {
+            Some(result) => result,
+            // Boxed, since the future of every write would otherwise grow by its size.
+            None => Box::pin(claim.admit(site, owner)).await,
+        }
+    }
+
+    /// Why the owner does not use this location, if it does not hold the known repository.
+    pub(in crate::sites) fn rejected(&self, site: &Site) -> Option<Trouble> {
+        let claim = self.claim.as_ref().filter(|claim| claim.owner.is_some())?;
+        let why = claim.admissions().rejected.get(&location(site))?.1.clone();
+        Some(Trouble::new(Cause::Lasting, why))
+    }
+
+    /// The error for the first location that does not hold the known repository.
+    pub(crate) fn rejection(&self) -> Option<Error> {
+        let admissions = self.claim.as_ref()?.admissions();
+        self.sites.iter().find_map(|site| {
+            let why = admissions.rejected.get(&location(site))?.1.clone();
+            Some(Error::WrongRepository { site: site.address().to_owned(), why })
+        })
+    }
+
+    /// Loads the keys of all known repositories without writing. Returns the first failure.
+    pub(crate) async fn inspect(&self) -> Option<Error> {
+        let claim = self.claim.as_ref()?;
+        let answers =
+            self.each(1, self.sites.iter().map(|site| claim.inspect(site)).collect()).await;
+        let mut failures = self.sites.iter().zip(answers);
+        let failure = failures.find_map(|(site, answer)| Some(Self::failed(site, &answer.err()?)));
+        self.rejection().or(failure)
+    }
+
+    /// For a reader: the repositories without the locations that are empty or hold another one, and why each was left out.
+    pub(crate) async fn known_only(&self, known: &Identities) -> Result<(Self, Vec<Error>), Error> {
+        let claim = Claim::new(None, &self.base, None, known.clone());
+        let (mut places, mut errors) = (Vec::new(), Vec::new());
+        for site in self.sites.iter() {
+            match claim.wrong_location(site).await {
+                Some(error) => errors.push(error),
+                None => places.push(site.place().clone()),
+            }
+        }
+        match (places.is_empty(), errors.is_empty()) {
+            (_, true) => Ok((self.clone(), errors)),
+            (true, false) => Err(errors.swap_remove(0)),
+            (false, false) => Ok((self.subset(&places)?, errors)),
+        }
+    }
+
+    /// Whether an accepted repository has replaced a known one since the last call.
+    pub(crate) fn take_replacement(&self) -> bool {
+        self.claim.as_ref().is_some_and(|claim| std::mem::take(&mut claim.admissions().is_replaced))
+    }
+
+    /// Makes the next check of every repository a real one.
+    pub(crate) fn expire_checks(&self) {
+        if let Some(claim) = &self.claim {
+            claim.admissions().passed.clear();
+        }
+    }
+
+    /// The longest time for which a writer relies on a check of these repositories.
+    pub fn check_interval(&self) -> Duration {
+        self.sites.iter().map(check_interval).max().unwrap_or_default()
+    }
+
+    /// Checks the repositories: all of them, or only directories and rejected locations. Returns the first failure if too few
+    /// are reachable.
+    ///
+    /// # Errors
+    /// The owner has changed, too few locations hold the known repositories, or one was replaced.
+    pub(crate) async fn recheck(&self, all: bool) -> Result<Option<Error>, Error> {
+        let check = |at: usize| async move {
+            let site = &self.sites[at];
+            let is_due = all || check_interval(site).is_zero() || self.rejected(site).is_some();
+            match is_due {
+                _ if site.rests() => Err(Self::silent(site)),
+                true => self.admit(at).await,
+                false => Ok(()),
+            }
+        };
+        let answers = self.each(self.needed, (0..self.sites.len()).map(check).collect()).await;
+        let failures = self.sites.iter().zip(answers);
+        let failures: Vec<_> =
+            failures.filter_map(|(site, answer)| Some((site, answer.err()?))).collect();
+        let take = |claim: &Claim| std::mem::take(&mut claim.admissions().has_met_other_owner);
+        if self.claim.as_deref().is_some_and(take) {
+            self.confirm().await?;
+        }
+        if self.take_replacement() {
+            let why = "a new backup repository was accepted: WAL archiving restarts";
+            return Err(Error::Refused(why.to_owned()));
+        }
+        if self.sites.len() - failures.len() >= self.needed {
+            return Ok(None);
+        }
+        match self.rejection() {
+            Some(error) => Err(error),
+            None => Ok(failures.first().map(|(site, trouble)| Self::failed(site, trouble))),
+        }
+    }
+
+    /// Makes the check of the next write to a bucket now, so that the object is encrypted with the newest key. The write
+    /// reports any failure.
+    pub(crate) async fn prepare_write(&self) {
+        let check = |at: usize| async move {
+            let site = &self.sites[at];
+            // Directories are polled, and a failing bucket must not delay the write twice.
+            match check_interval(site).is_zero() || site.why().is_some() || site.is_late() {
+                true => Ok(()),
+                false => self.admit(at).await,
+            }
+        };
+        self.each(self.needed, (0..self.sites.len()).map(check).collect()).await;
+    }
+
+    /// Replaces an object that is known to be damaged, in every repository.
+    pub(crate) async fn overwrite(&self, name: &str, content: &Bytes) -> Result<(), Error> {
+        self.ensure_writable()?;
+        let name = &self.full(name);
+        let write = |at: usize| async move {
+            let site = &self.sites[at];
+            let written = match self.admit(at).await {
+                Ok(()) => site.replace(name, content).await,
+                refused => refused,
+            };
+            written.map_err(|trouble| {
+                site.lacks(name, true);
+                Self::failed(site, &trouble)
+            })
+        };
+        let answers = join_all((0..self.sites.len()).map(write)).await;
+        let mut errors: Vec<_> = answers.into_iter().filter_map(Result::err).collect();
+        let is_enough = self.sites.len() - errors.len() >= self.needed;
+        errors.pop().filter(|_| !is_enough).map_or(Ok(()), Err)
+    }
+
+    /// The location of the repository with this index.
+    pub(crate) fn location(&self, index: usize) -> String {
+        location(&self.sites[index])
+    }
+
+    /// Makes a location a repository of `owner`, whatever it holds now. The signed `id` says when that was, so every member
+    /// prefers it to the identity in `before`.
+    pub(crate) async fn accept(
+        &self,
+        index: usize,
+        owner: &Owner,
+        before: &Identities,
+    ) -> Result<(), Error> {
+        self.ensure_writable()?;
+        let Some(claim) = &self.claim else { return Ok(()) };
+        let mut turn = before.values().map(|identity| identity.turn).max().unwrap_or_default();
+        if let Some(id) = self.newest().await.ok().flatten().filter(|id| id.turn >= turn) {
+            if id.owner != *owner {
+                return Err(Error::Refused(foreign(&id)));
+            }
+            turn = id.turn;
+        }
+        let latest = before.values().map(|identity| identity.accepted).max().unwrap_or_default();
+        let (site, name) = (&self.sites[index], claim.full(NAME));
+        let accept = async {
+            let id = match site.get(&name, None).await?.as_deref().and_then(Id::parse) {
+                Some(id) if id.owner != *owner => {
+                    let why = format!(
+                        "{}. If the object `{name}` is forged, remove it first",
+                        foreign(&id)
+                    );
+                    return Err(Trouble::new(Cause::Foreign, why));
+                }
+                Some(id) => id,
+                None => Id::new(owner, turn)?,
+            };
+            let accepted = crate::log::now().0.max(latest.saturating_add(1));
+            claim.store_keys(site, &claim.load_keys(site).await?).await?;
+            site.replace(&name, &Id { turn, accepted, ..id }.text(self.keys())).await
+        };
+        accept.await.map_err(|trouble| Self::failed(site, &trouble))
+    }
+}

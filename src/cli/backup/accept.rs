@@ -1,0 +1,49 @@
+//! `hactl backup accept-repository`: uses a location that no longer holds the known repository.
+
+use clap::Args;
+use quorate_backup::keep;
+use serde::Serialize;
+
+use super::{Known, failed, member};
+use crate::cli::confirm::Consent;
+use crate::cli::failure::Failure;
+use crate::cli::output::{self, Format};
+
+/// Arguments of `hactl backup accept-repository`.
+#[derive(Debug, Args)]
+pub(super) struct AcceptArgs {
+    /// The repository's address, or its number in the configuration (from 1)
+    #[arg(value_name = "ADDRESS|NUMBER")]
+    address: String,
+    #[command(flatten)]
+    consent: Consent,
+}
+
+#[derive(Debug, Serialize)]
+struct Accepted {
+    cluster: String,
+    repository: String,
+}
+
+pub(super) async fn accept(
+    args: &AcceptArgs,
+    known: &Known,
+    cluster: Option<&str>,
+    format: Format,
+) -> Result<(), Failure> {
+    let index = known.sites.index_of(&args.address);
+    let index = index.map_err(|error| Failure::Usage(format!("{}: {error}", args.address)))?;
+    args.consent.possible()?;
+    let member = member(known, cluster)?;
+    let repository = known.sites.names().swap_remove(index);
+    args.consent.ask(&format!(
+        "Use {repository} as it is now for the backups of cluster {}? If its file system is only not mounted, answer no.",
+        member.cluster
+    ))?;
+    keep::accept_repository(&member, &known.sites, index).await.map_err(failed)?;
+    let accepted = Accepted { cluster: member.cluster, repository };
+    output::value(format, &accepted, || {
+        format!("cluster {} now uses {}", accepted.cluster, accepted.repository)
+    })?;
+    output::note("Unless another repository has the backups, take one now: `hactl backup now`.")
+}
