@@ -13,6 +13,7 @@ mod adoption;
 mod archive;
 mod back_in_time;
 mod backup;
+mod backup_keys;
 mod bootstrap;
 mod centres;
 mod chaos;

@@ -26,6 +26,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 mod programs;
+mod repository;
 mod store;
 
 type Types = TypeConfig<BootRuntime>;

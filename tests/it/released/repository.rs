@@ -1,0 +1,129 @@
+//! A backup repository that an earlier release wrote is restored, and written to.
+
+use std::path::Path;
+use std::process::Command;
+
+use quorate::domain::types::Timeline;
+use quorate::postgres::access::Access;
+use quorate::postgres::connect::Target;
+use quorate::postgres::credentials::{Login, Password};
+use quorate::postgres::os_user::OsUser;
+use quorate_backup::Sites;
+use quorate_backup::keep::{Member, Place, RepositoryWatch};
+use quorate_backup::log::{Shipper, Source};
+
+use super::{dir, read};
+use crate::support::{Hactl, postgres_program, put, restored};
+
+const MAJOR: u32 = 15;
+const SYSTEM: &str = "7723576437890007075";
+const SECRET: &str = "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
+const CHECKSUM: &str = "SELECT count(*), md5(string_agg(t::text, ',' ORDER BY id)) FROM accounts t";
+
+fn has_fixture_major() -> bool {
+    let version = Command::new(postgres_program("postgres")).arg("--version").output().unwrap();
+    String::from_utf8_lossy(&version.stdout).contains(&format!("(PostgreSQL) {MAJOR}."))
+}
+
+/// Restores with a printed key alone. Returns the data directory.
+async fn restore(root: &Path, name: &str, key: &str, target: &[&str]) -> Result<String, Hactl> {
+    let path = |name: &str| root.join(name).to_str().unwrap().to_owned();
+    let (config, key_file, data) = (path("restore.toml"), path("key.txt"), path(name));
+    let section = format!("[backup]\n[[backup.site]]\naddress = {:?}\n", path("repository"));
+    put(Path::new(&config), &section, 0o600);
+    put(Path::new(&key_file), key, 0o600);
+    let arguments = ["restore", "--into", &data, "--config", &config, "--key-file", &key_file];
+    let answer = restored::hactl_elsewhere(&[&arguments, target].concat()).await;
+    if answer.code == 0 { Ok(data) } else { Err(answer) }
+}
+
+fn member(root: &Path, data: &str) -> Member {
+    Member {
+        name: "b".to_owned(),
+        cluster: "main".to_owned(),
+        control_plane: "test".to_owned(),
+        data: data.into(),
+        user: OsUser::resolve(None).unwrap(),
+        server: Target {
+            socket_dir: data.into(),
+            port: 5432,
+            login: Login::new("postgres", Password::new("none").unwrap()).unwrap(),
+            dbname: "postgres".to_owned(),
+            access: Access::new(MAJOR),
+        },
+        secrets: vec![SECRET.to_owned()],
+        secret_source: None,
+        note: root.join("backup.json"),
+    }
+}
+
+/// Changes the table, and archives the WAL of that. Returns the new checksum.
+async fn change_and_archive(member: &Member, place: &Place, id: u32) -> String {
+    let sql = format!(
+        "BEGIN; INSERT INTO accounts VALUES ({id}, 'new'); COMMIT; {CHECKSUM}; SELECT pg_current_wal_flush_lsn(); \
+         SELECT left(pg_walfile_name(pg_current_wal_lsn()), 8)"
+    );
+    let answer = restored::query(member.data.to_str().unwrap(), &sql);
+    let [checksum, end, timeline] = answer.lines().collect::<Vec<_>>()[..] else {
+        panic!("{answer}")
+    };
+    let (end, timeline) =
+        (end.parse().unwrap(), Timeline(u32::from_str_radix(timeline, 16).unwrap()));
+    let source = Source {
+        wal: member.data.join("pg_wal"),
+        user: member.user.clone(),
+        segment_bytes: 16 << 20,
+    };
+    let shipper = Shipper::begin(place.sites.clone(), place.seal.clone(), source, timeline, end);
+    let mut shipper = shipper.await.unwrap();
+    while shipper.until() < end {
+        shipper.ship(end).await.unwrap();
+    }
+    checksum.to_owned()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_released_repository_restores_and_takes_new_wal_and_a_new_key() {
+    if !has_fixture_major() {
+        return eprintln!("skipped: the released repository is of PostgreSQL {MAJOR}");
+    }
+    let place = restored::place();
+    let root = place.path();
+    let archive = dir().join("repository/repository.tar.gz");
+    assert!(
+        Command::new("tar")
+            .arg("-xzf")
+            .arg(archive)
+            .arg("-C")
+            .arg(root)
+            .status()
+            .unwrap()
+            .success()
+    );
+    let (key, checksums) = (read("repository/key.txt"), read("repository/checksums.txt"));
+    let checksums: Vec<_> = checksums.lines().filter_map(|line| line.split_once('|')).collect();
+    let [(lsn, earlier), ("latest", latest)] = checksums[..] else { panic!("{checksums:?}") };
+
+    let data = restore(root, "latest", &key, &[]).await.unwrap();
+    assert_eq!(restored::query(&data, CHECKSUM), latest);
+
+    let (member, sites) =
+        (member(root, &data), Sites::directory(&root.join("repository")).unwrap());
+    let watch = RepositoryWatch::open(&member, SYSTEM, &sites).await.unwrap();
+    let place = watch.place();
+    change_and_archive(&member, place, 3001).await;
+    let printed = place.keys.export(&place.sites).await.unwrap();
+    assert_eq!(printed, key.trim_end(), "nodes that are not upgraded yet need the same key");
+
+    watch.rotate_key().await.unwrap();
+    let checksum = change_and_archive(&member, place, 3002).await;
+    let printed = place.keys.export(&place.sites).await.unwrap();
+    let data = restore(root, "rotated", &printed, &[]).await.unwrap();
+    assert_eq!(restored::query(&data, CHECKSUM), checksum);
+
+    // The earlier key still reaches the earlier data, but is never silently used for the latest.
+    let refused = restore(root, "refused", &key, &[]).await.unwrap_err();
+    assert!(refused.stderr.contains("newer encryption key"), "{refused:?}");
+    let data = restore(root, "earlier", &key, &["--lsn", lsn]).await.unwrap();
+    assert_eq!(restored::query(&data, CHECKSUM), earlier);
+}
