@@ -3,8 +3,8 @@
 //! It works on the machine where it runs, by the section `[backup]` of a file there, and needs no control plane: that
 //! may be what was lost.
 
-mod export;
 mod accept;
+mod export;
 mod key;
 mod list;
 mod retention;

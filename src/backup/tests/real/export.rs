@@ -57,7 +57,11 @@ async fn postgresql_alone_restores_an_exported_backup_and_its_wal() {
     let without_wal = export("early.tar").await;
     assert!(matches!(without_wal, Err(export::Error::MissingWal { .. })), "{without_wal:?}");
 
-    let source = Source { wal: server.data.join("pg_wal"), segment_bytes: SEGMENT_BYTES };
+    let source = Source {
+        wal: server.data.join("pg_wal"),
+        user: quorate_postgres::os_user::OsUser::resolve(None).unwrap(),
+        segment_bytes: SEGMENT_BYTES,
+    };
     let (sites, seal) = (place.sites.clone(), place.seal.clone());
     let mut shipper = Shipper::begin(sites, seal, source, Timeline(1), second.start).await.unwrap();
     while shipper.until() < end {

@@ -40,7 +40,11 @@ async fn back_up_expire_and_restore(place: &Place) -> (Sites, usize) {
     let [cluster, system, control_plane] = ["main", "7", "test"].map(str::to_owned);
     let sites = open(place).claim(Owner { cluster, system, control_plane }).await.unwrap();
     let seal = Keys::open(&sites, &[b"secret"]).await.unwrap().seal();
-    let source = Source { wal: server.data.join("pg_wal"), segment_bytes: SEGMENT_BYTES };
+    let source = Source {
+        wal: server.data.join("pg_wal"),
+        user: quorate_postgres::os_user::OsUser::resolve(None).unwrap(),
+        segment_bytes: SEGMENT_BYTES,
+    };
     server.ask("SELECT pg_create_physical_replication_slot('keeps_wal', true)");
     let shipper =
         Shipper::begin(sites.clone(), seal.clone(), source, Timeline(1), flushed(&server));
