@@ -117,6 +117,8 @@ pub async fn take(
     progress: &Arc<Progress>,
 ) -> Result<base::Summary, base::Error> {
     let lost = |error: connect::Error| base::Error::Server(error.to_string());
+    // A backup only reads to find what it can reuse, so it need not wait for a repository that is down.
+    let place = &place.available();
     // After a trial restore that has failed nothing is taken from earlier backups.
     let trials = trial::read(&place.sites, &place.seal).await?;
     let backups = Backups::read(&place.sites, &place.seal).await?;

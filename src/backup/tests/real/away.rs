@@ -146,3 +146,17 @@ async fn a_damaged_page_raises_the_alarm() {
     let told = format!("of member a has wrong checksums in page 3 of {file}");
     note(&server, "it is told", |note| note.problems.iter().any(|p| p.contains(&told))).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_failing_repository_does_not_delay_a_base_backup() {
+    let (server, store) = (Postgres::primary(), store::Server::start("secret"));
+    directory(server.root.path().join("south"));
+    let sites = Sites::open(&[bucket(&store), site(&server, "south")], 1).unwrap();
+    // Any request that waits for the failing repository outlasts the test.
+    let sites = sites.patience(SOON * 10);
+    let (member, progress) = (member(&server), Arc::default());
+    let place = keep::place(&member, &sites).await.unwrap();
+    store.state().intercept = Some(Box::new(|_| Some(store::refused(503, "SlowDown", ""))));
+    let backup = keep::take(&member, &place, &PLAN, true, &progress);
+    tokio::time::timeout(SOON, backup).await.expect("it waits").unwrap();
+}
