@@ -326,8 +326,11 @@ impl Keeper {
                 self.survey.mark_started();
                 surveying.spawn(Survey::of(self.survey_request(sight), place.clone()));
             }
-            if let Some(problem) = tidier.as_ref().and_then(|(_, tidier)| tidier.problem()) {
-                self.say(&problem);
+            if let Some((_, tidier)) = &tidier {
+                tidier.problem().iter().for_each(|problem| self.say(problem));
+                if tidier.take_removed() {
+                    self.survey.request();
+                }
             }
             healer.leads(sight.leads.is_some());
             healer.problems().iter().for_each(|problem| self.say(problem));
@@ -338,6 +341,7 @@ impl Keeper {
                     self.say(&format!("{}: {why}", site.site));
                 }
             }
+            place.sites.warnings().iter().for_each(|warning| self.say(warning));
             self.write().await;
             let next = tick + if sight.leads.is_some() { intervals.tick() } else { TICK };
             // At once: whose turn it is depends on marks that others make meanwhile.

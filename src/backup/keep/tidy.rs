@@ -1,6 +1,8 @@
 //! What the primary does about old backups.
 
 use std::convert::Infallible;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -21,13 +23,21 @@ const TIDY: Duration = Duration::from_secs(6 * 3600);
 pub(super) struct Tidier {
     task: JoinHandle<Infallible>,
     problem: watch::Receiver<Option<String>>,
+    has_removed: Arc<AtomicBool>,
 }
 
 impl Tidier {
     /// Keeps what these rules ask for, and the backup that was verified last.
     pub(super) fn begin(place: Place, rules: Rules) -> Self {
         let (report, problem) = watch::channel(None);
-        Self { task: tokio::spawn(tidy(place, rules, report)), problem }
+        let has_removed = Arc::<AtomicBool>::default();
+        let task = tokio::spawn(tidy(place, rules, report, Arc::clone(&has_removed)));
+        Self { task, problem, has_removed }
+    }
+
+    /// Whether objects have expired since the last call, which moves the start of the recovery window.
+    pub(super) fn take_removed(&self) -> bool {
+        self.has_removed.swap(false, Ordering::Relaxed)
     }
 
     /// Why the last expiry failed.
@@ -42,7 +52,12 @@ impl Drop for Tidier {
     }
 }
 
-async fn tidy(place: Place, rules: Rules, report: watch::Sender<Option<String>>) -> Infallible {
+async fn tidy(
+    place: Place,
+    rules: Rules,
+    report: watch::Sender<Option<String>>,
+    has_removed: Arc<AtomicBool>,
+) -> Infallible {
     sleep(FIRST).await;
     loop {
         let done = retention::tidy(&place.sites, &place.seal, &rules, now()).await;
@@ -51,7 +66,10 @@ async fn tidy(place: Place, rules: Rules, report: watch::Sender<Option<String>>)
         report.send_replace(problem);
         match done.as_ref().map(|tidied| tidied.removed) {
             Ok(0) => {}
-            Ok(removed) => info!(removed, "removed expired backup objects"),
+            Ok(removed) => {
+                info!(removed, "removed expired backup objects");
+                has_removed.store(true, Ordering::Relaxed);
+            }
             Err(error) => warn!(%error, "old backups do not expire"),
         }
         // A failure raises an alarm, which should not outlast its cause by hours.
