@@ -94,10 +94,13 @@ async fn everything_comes_back_after_all_nodes_are_lost() {
     let verify = ["backup", "verify", "--whole", "--config", file];
     let found = cluster.hactl(&verify).await;
     assert!(found.code != 0 && found.stderr.contains("cannot be trusted"), "{found:?}");
-    let anew = cluster.hactl(&["backup", "now", "--fast", "--config", file]).await;
-    assert_eq!(anew.code, 0, "{anew:?}");
-    let found = cluster.hactl(&verify).await;
-    assert!(found.code == 0 && found.stdout.contains("is good"), "{found:?}");
+    // Only the control plane's relay tells the other members this soon.
+    let failed_at = quorate_backup::log::now().0;
+    until("a new backup passes its test restore", 3 * HEAL, || async {
+        let verified = backup_status(&cluster).await?["verified_unix_ms"].as_u64()?;
+        (verified > failed_at && !has_backup_alarm(&cluster).await?).then_some(())
+    })
+    .await;
 
     eprintln!("-- a primary is lost with its node, and others go on sending");
     let (first, epoch) = (cluster.primary().await, cluster.healed().await.epoch());
@@ -105,6 +108,8 @@ async fn everything_comes_back_after_all_nodes_are_lost() {
     cluster.new_epoch(epoch).await;
     cluster.rows_flow(10).await;
     writer.stop().await;
+    let expected =
+        restored::checksums(&cluster.superuser(cluster.primary().await.index).await).await;
     restored::is_sent(&cluster).await;
 
     eprintln!("-- all nodes are lost; there are the site and the secret");
@@ -112,6 +117,30 @@ async fn everything_comes_back_after_all_nodes_are_lost() {
         node.kill_everything().await;
     }
     restored::has_all_rows(&cluster, dir.path(), &backup).await;
+    assert_eq!(restored_checksums(dir.path()), expected);
+}
+
+async fn backup_status(cluster: &Cluster) -> Option<serde_json::Value> {
+    let status = cluster.hactl(&["status", "-o", "json"]).await.json()?;
+    Some(status["clusters"][0]["backups"].clone())
+}
+
+async fn has_backup_alarm(cluster: &Cluster) -> Option<bool> {
+    let status = cluster.hactl(&["status", "-o", "json"]).await.json()?;
+    let members = status["clusters"][0]["members"].as_array()?;
+    let mut alarms = members.iter().filter_map(|member| member["alarms"].as_array()).flatten();
+    Some(alarms.any(|alarm| alarm["code"] == "backup"))
+}
+
+/// Restores into `dir/restored` where no node's files exist. `backup` is the section `[backup]`.
+async fn restore_elsewhere(cluster: &Cluster, dir: &Path, backup: &str, options: &[&str]) -> Hactl {
+    let (file, into) = (restored::restore_config(cluster, dir, backup), dir.join("restored"));
+    let restore = ["restore", "--into", into.to_str().expect("UTF-8"), "--config", &file];
+    restored::hactl_elsewhere(&[&restore, options].concat()).await
+}
+
+fn restored_checksums(dir: &Path) -> String {
+    restored::checksums_in(dir.join("restored").to_str().expect("UTF-8"))
 }
 
 /// `hactl` on the node of the primary.
@@ -139,7 +168,8 @@ fn space(dir: &Path, name: &str) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_beside_a_member_reaches_every_kind_of_target_and_spares_its_files() {
     let dir = restored::place();
-    let member = vec![restored::section(dir.path(), 0)];
+    let backup = restored::section(dir.path(), 0);
+    let member = vec![backup.clone()];
     // One member, since a tablespace has the same path on all.
     let options = Options { nodes: 1, member, ..Options::default() };
     let cluster = &Cluster::start("every_kind_of_target", &options).await;
@@ -148,15 +178,14 @@ async fn a_restore_beside_a_member_reaches_every_kind_of_target_and_spares_its_f
     conn.must("ALTER TABLE q_rows SET TABLESPACE one").await;
     take_one(cluster).await;
     let write = async |id: i64| {
-        conn.must(&format!("INSERT INTO q_rows (id) VALUES ({id}) RETURNING xmin")).await
+        let xid = conn.must(&format!("INSERT INTO q_rows (id) VALUES ({id}) RETURNING xmin")).await;
+        (xid, restored::checksums(&conn).await)
     };
-    write(1).await;
+    let (_, one) = write(1).await;
     let lsn = conn.must("SELECT pg_current_wal_insert_lsn()").await;
-    write(2).await;
-    let xid = write(3).await;
-    write(4).await;
-    restored::is_sent(cluster).await;
-    let idle = conn.must("SELECT clock_timestamp() FROM pg_sleep(0.01)").await;
+    let (_, two) = write(2).await;
+    let (xid, three) = write(3).await;
+    let (_, four) = write(4).await;
 
     let [into, below] = ["restored", "spaces"].map(|name| dir.path().join(name));
     let (into, below) = (into.to_str().expect("UTF-8"), below.to_str().expect("UTF-8"));
@@ -166,21 +195,43 @@ async fn a_restore_beside_a_member_reaches_every_kind_of_target_and_spares_its_f
         on_primary(cluster, &[&["restore", "--into", into, "--tablespaces", below], aim].concat())
             .await
     };
-    until("the moment can be reached", HEAL, || async {
-        (restore(&["--time", &idle, "--dry-run"]).await.code == 0).then_some(())
+    let reaches = async |aim: &[&str], expected: &str| {
+        let options = [&["--tablespaces", below], aim].concat();
+        let done = restore_elsewhere(cluster, dir.path(), &backup, &options).await;
+        assert_eq!(done.code, 0, "{aim:?}: {done:?}");
+        assert_eq!(restored_checksums(dir.path()), expected, "{aim:?}");
+    };
+    restored::is_sent(cluster).await;
+    reaches(&["--lsn", &lsn, "--before"], &one).await;
+    reaches(&["--xid", &xid, "--before"], &two).await;
+    reaches(&["--xid", &xid], &three).await;
+
+    eprintln!("-- the cluster is idle, and a restore on its node has it archive up to the present");
+    let idle = conn.must("SELECT clock_timestamp()").await;
+    let end = conn.must("SELECT pg_current_wal_flush_lsn()").await;
+    for aim in [["--time", &idle, "--dry-run"], ["--lsn", &end, "--dry-run"]] {
+        until("the present can be reached", HEAL, || async {
+            (restore(&aim).await.code == 0).then_some(())
+        })
+        .await;
+    }
+    reaches(&["--time", &idle], &four).await;
+
+    eprintln!("-- the status follows a test restore that fails, and one that passes");
+    let verify = ["backup", "verify", "--whole"];
+    spoil(&dir.path().join("site"));
+    let failed = on_primary(cluster, &verify).await;
+    assert_eq!(failed.code, 1, "{failed:?}");
+    until("the alarm is raised", HEAL, || async { has_backup_alarm(cluster).await?.then_some(()) })
+        .await;
+    take_one(cluster).await;
+    let passed = on_primary(cluster, &verify).await;
+    assert_eq!(passed.code, 0, "{passed:?}");
+    until("the backup is verified", HEAL, || async {
+        let is_verified = backup_status(cluster).await?["verified_unix_ms"].is_u64();
+        (is_verified && !has_backup_alarm(cluster).await?).then_some(())
     })
     .await;
-    let cases: [(&[&str], i64); 4] = [
-        (&["--lsn", &lsn, "--before"], 1),
-        (&["--xid", &xid, "--before"], 2),
-        (&["--xid", &xid], 3),
-        (&["--time", &idle], 4),
-    ];
-    for (aim, last) in cases {
-        let done = restore(aim).await;
-        assert_eq!(done.code, 0, "{aim:?}: {done:?}");
-        assert_eq!(restored::rows(dir.path(), into), (1..=last).collect(), "{aim:?}");
-    }
 
     eprintln!("-- the log makes a tablespace, in the directory that the member has");
     conn.must(&format!("CREATE TABLESPACE two LOCATION '{}'", space(dir.path(), "two"))).await;
@@ -230,12 +281,10 @@ async fn a_site_that_is_away_costs_no_more_log_than_the_operator_allows() {
     take_one(cluster).await;
     conn.must("INSERT INTO q_rows (id) VALUES (-2)").await;
     let between = conn.must("SELECT pg_current_wal_insert_lsn()").await;
+    let at_between = restored::checksums(&conn).await;
     conn.must("INSERT INTO q_rows (id) VALUES (-1)").await;
+    let before_gap = restored::checksums(&conn).await;
     restored::is_sent(cluster).await;
-    let backups = async || {
-        let status = cluster.hactl(&["status", "-o", "json"]).await.json()?;
-        Some(status["clusters"][0]["backups"].clone())
-    };
     let has_alarm = async || {
         let status = cluster.hactl(&["status", "-o", "json"]).await;
         status.stdout.contains("the directory cannot be used")
@@ -262,29 +311,26 @@ async fn a_site_that_is_away_costs_no_more_log_than_the_operator_allows() {
     let back: u64 = back.parse().expect("a number");
     std::fs::rename(&away, &site).expect("rename");
     until("it can be restored again", 2 * HEAL, || async {
-        let from = backups().await?["from_unix_ms"].as_u64()?;
+        let from = backup_status(cluster).await?["from_unix_ms"].as_u64()?;
         (from > back && !has_alarm().await).then_some(())
     })
     .await;
     let all = (1..=8).chain([-2, -1]).collect();
     assert_eq!(restored::restore(cluster, dir.path(), &backup).await, all);
+    assert_eq!(restored_checksums(dir.path()), restored::checksums(&conn).await);
 
     eprintln!("-- what was before the gap can still be reached");
     let list = on_primary(cluster, &["backup", "list", "-o", "json"]).await;
     let list = list.json().expect("JSON");
     assert!(list[0]["before_gaps"][0]["to_unix_ms"].is_u64(), "{list}");
     let first = list[0]["backups"][0]["id"].as_str().expect("a name");
-    let into = dir.path().join("restored");
-    let into = into.to_str().expect("UTF-8");
-    let restore = async |aim: &[&str]| {
-        on_primary(cluster, &[&["restore", "--into", into], aim].concat()).await
-    };
+    let restore = async |aim: &[&str]| restore_elsewhere(cluster, dir.path(), &backup, aim).await;
     let done = restore(&["--lsn", &between, "--before"]).await;
     assert_eq!(done.code, 0, "{done:?}");
-    assert_eq!(restored::rows(dir.path(), into), [-2].into());
+    assert_eq!(restored_checksums(dir.path()), at_between);
     let done = restore(&["--backup", first]).await;
     assert!(done.code == 0 && done.stderr.contains("has a gap"), "{done:?}");
-    assert_eq!(restored::rows(dir.path(), into), [-2, -1].into());
+    assert_eq!(restored_checksums(dir.path()), before_gap);
     let lost = conn.must("SELECT xmin FROM q_rows WHERE id = 2").await;
     let refused = restore(&["--xid", &lost]).await;
     assert!(refused.code == 1 && refused.stderr.contains("may lie in it"), "{refused:?}");
@@ -309,7 +355,7 @@ async fn a_site_that_was_away_serves_alone_and_an_older_backup_for_a_damaged_one
     std::fs::create_dir(&south).expect("mkdir");
     let second = format!("\n[[backup.site]]\naddress = {south:?}");
     let backup = restored::section(dir.path(), 0) + &second;
-    let options = Options { nodes: 1, member: vec![backup], ..Options::default() };
+    let options = Options { nodes: 1, member: vec![backup.clone()], ..Options::default() };
     let cluster = &Cluster::start("two_sites", &options).await;
     let conn = cluster.superuser(0).await;
     restored::is_sent(cluster).await;
@@ -338,12 +384,10 @@ async fn a_site_that_was_away_serves_alone_and_an_older_backup_for_a_damaged_one
     for new in objects(&south, "pack").difference(&first) {
         std::fs::remove_file(south.join(new)).expect("a pack");
     }
-    let into = dir.path().join("restored");
-    let restore = ["restore", "--into", into.to_str().expect("UTF-8")];
-    let refused = on_primary(cluster, &restore).await;
+    let refused = restore_elsewhere(cluster, dir.path(), &backup, &[]).await;
     let (_, older) = refused.stderr.split_once("add --backup ").unwrap_or_default();
     let older = older.split_whitespace().next().unwrap_or_else(|| panic!("{refused:?}"));
-    let done = on_primary(cluster, &[&restore[..], &["--backup", older]].concat()).await;
+    let done = restore_elsewhere(cluster, dir.path(), &backup, &["--backup", older]).await;
     assert_eq!(done.code, 0, "{done:?}");
-    assert_eq!(restored::rows(dir.path(), restore[2]), (1..=3).collect());
+    assert_eq!(restored_checksums(dir.path()), restored::checksums(&conn).await);
 }
