@@ -55,12 +55,14 @@ pub use self::place::{
 };
 pub use self::refresh::{Signals, archive_target, request_refresh};
 use self::release::ReleaseSchedule;
+pub use self::restorable::*;
 use self::schedule::SurveySchedule;
 pub use self::settings::{Member, Plan};
 pub use self::take::{Work, log_arrives, take};
 use self::tidy::Tidier;
 use crate::log::{self, Mark, Shipper, Source, now};
 use crate::retention::Rules;
+use crate::trial::Verification;
 use crate::{Error, Sites};
 
 /// Longest wait for PostgreSQL.
@@ -146,6 +148,7 @@ pub async fn keep(
         failed: None,
         trial: None,
         untried: None,
+        verification: Verification::default(),
     };
     tokio::select! {
         never = keeper.run(&end) => match never {},
@@ -186,6 +189,8 @@ struct Keeper {
     trial: Option<JoinHandle<Result<(), String>>>,
     /// Why the last one could not be tried here, and when that was.
     untried: Option<(Instant, String)>,
+    /// The test restores and the repository check, as of the last survey.
+    verification: Verification,
 }
 
 impl Keeper {
@@ -334,6 +339,7 @@ impl Keeper {
             }
             healer.leads(sight.leads.is_some());
             healer.problems().iter().for_each(|problem| self.say(problem));
+            self.note.coverage.incomplete = healer.incomplete();
             self.note.coverage.sites_away = 0;
             for site in place.sites.health() {
                 if let Some(why) = site.why {

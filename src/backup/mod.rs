@@ -11,7 +11,8 @@
 //!   base       backups of a running server's files
 //!   restore    the way back: a data directory, and how far to replay the log
 //!   export     a backup as a tar file, and WAL as plain segments
-//!   trial       restores that were tried, and what follows from them
+//!   trial      restores that were tried, and what follows from them
+//!   check      reads every object of the repositories, and repairs them from each other
 //!   retention  which backups and which log are still needed
 //!   sites      all places as one: written everywhere, read from any, healed from each other
 //!   keys       the key of a place: wrapped for a secret, and readable by people
@@ -25,6 +26,7 @@
 #![allow(clippy::disallowed_methods)]
 
 pub mod base;
+pub mod check;
 mod error;
 pub mod export;
 pub mod files;
@@ -42,7 +44,7 @@ pub mod trial;
 pub use error::Error;
 pub use keys::Keys;
 pub use seal::Seal;
-pub use sites::{Health, Object, Owner, Place, Sites, problems};
+pub use sites::{Health, Object, Owner, Place, Requests, Sites, problems};
 
 /// Has this process give packs and pieces back to the system once they are sent. By itself the C library keeps them for
 /// every thread that has had one, which doubles the memory.

@@ -15,6 +15,7 @@ use std::ops::Range;
 use quorate_domain::types::{Lsn, Timeline, WallMillis};
 
 pub use self::counts::Counts;
+pub(crate) use self::holds::{Hold, Holds};
 #[cfg(test)]
 pub(crate) use self::tidy::tests as tests_of_days;
 pub use self::tidy::{Tidied, Verdict, evaluate, marked, tidy};

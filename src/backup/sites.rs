@@ -47,6 +47,7 @@ use quorate_config::place;
 pub use quorate_config::place::{Place, problems};
 use selection::Observed;
 use site::Site;
+pub use site::requests::Requests;
 use trouble::{Cause, Trouble};
 
 /// How long a site that failed is asked again, if no other can do it.

@@ -4,22 +4,31 @@
 //! is told. A trial proves a backup and the log behind it, or finds out what is wrong while there is still another way.
 //!
 //! ```text
-//!   trial/WHEN-MEMBER   one trial, sealed
+//!   trial/WHEN-MEMBER   one test restore, sealed
+//!   trial/check-WHEN    the report of the last repository check, sealed
 //! ```
+
+mod source;
+mod verification;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_domain::types::{Lsn, Timeline, WallMillis};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+pub use self::source::{Selection, Source};
+pub use self::verification::Verification;
 use crate::base::Summary;
 use crate::{Error, Seal, Sites};
 
 /// Where they are.
 const FOLDER: &str = "trial";
-/// Most bytes of one.
-const BYTES_MAX: usize = 1 << 20;
+/// Check reports share the folder, so that one listing finds both. They sort after all test restores.
+const CHECK_PREFIX: &str = "trial/check-";
+/// Upper bound for a record. A check report lists all lost objects.
+const BYTES_MAX: usize = 64 << 20;
 /// So many are kept, and the last good one: the last ones decide, and the others are for people.
 const KEPT: usize = 12;
 
@@ -42,6 +51,24 @@ pub struct Trial {
     /// What is wrong; `None` if all is well.
     #[serde(default)]
     pub damage: Option<String>,
+    /// The repositories that were configured. Empty in records of earlier versions.
+    #[serde(default)]
+    pub repositories: Vec<String>,
+    /// Those that were read completely and can restore the backup alone.
+    #[serde(default)]
+    pub verified_repositories: Vec<String>,
+    /// Why the tables were not checked, if they were not.
+    #[serde(default)]
+    pub skipped: Option<Skipped>,
+}
+
+/// Why a test restore did not check the tables.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Skipped {
+    /// The reason.
+    pub why: String,
+    /// True if `pg_amcheck` failed, false if this PostgreSQL does not have it.
+    pub failed: bool,
 }
 
 impl Trial {
@@ -56,6 +83,9 @@ impl Trial {
             until: (Timeline(1), Lsn(7)),
             checked: Vec::new(),
             damage: None,
+            repositories: Vec::new(),
+            verified_repositories: Vec::new(),
+            skipped: None,
         }
     }
 
@@ -67,16 +97,11 @@ impl Trial {
         let name = self.name();
         let text = serde_json::to_vec(self).expect("it has texts and numbers only");
         sites.create(&name, seal.close(&name, &text).into()).await?;
-        let mut all = sites.list(FOLDER, "").await?;
-        all.truncate(all.len().saturating_sub(KEPT));
-        if all.is_empty() {
-            return Ok(());
+        // The record is stored. Old ones that stay now are removed the next time.
+        if let Err(error) = remove_old(&sites.available(), seal).await {
+            tracing::warn!(%error, "old test restore records stay");
         }
-        // Its backup stays for as long as it does.
-        let good = read(sites, seal).await?.into_iter().rfind(|trial| trial.damage.is_none());
-        let good = good.map(|trial| trial.name());
-        let old = all.into_iter().map(|object| object.name);
-        sites.remove(&old.filter(|name| Some(name) != good.as_ref()).collect::<Vec<_>>()).await
+        Ok(())
     }
 
     fn name(&self) -> String {
@@ -89,18 +114,65 @@ impl Trial {
 /// # Errors
 /// It is not known which there are.
 pub async fn read(sites: &Sites, seal: &Seal) -> Result<Vec<Trial>, Error> {
-    // After the loss of one site the other is enough.
-    let (there, _) = sites.answering().await?;
-    let mut trials = Vec::new();
-    for object in there.list(FOLDER, "").await? {
-        let text = match sites.open_sealed(seal, &object.name, BYTES_MAX).await {
-            // One that cannot be read proves nothing.
-            Err(Error::Damaged { .. }) => None,
-            read => read?,
-        };
-        trials.extend(text.and_then(|text| serde_json::from_slice::<Trial>(&text).ok()));
+    Ok(Verification::read(sites, seal).await?.trials)
+}
+
+/// The objects that the last check found damaged or missing in every repository. A new backup must
+/// not refer to them.
+///
+/// # Errors
+/// No repository responds.
+pub async fn lost_objects(sites: &Sites, seal: &Seal) -> Result<BTreeSet<String>, Error> {
+    let Some(name) = check_names(sites).await?.pop() else { return Ok(BTreeSet::new()) };
+    let report: Option<crate::check::Report> = open(&sites.available(), seal, &name).await?;
+    Ok(report.map(|report| report.lost).unwrap_or_default())
+}
+
+/// A record; `None` if it is gone or damaged.
+async fn open<T: DeserializeOwned>(
+    sites: &Sites,
+    seal: &Seal,
+    name: &str,
+) -> Result<Option<T>, Error> {
+    match sites.open_sealed(seal, name, BYTES_MAX).await {
+        Err(Error::Damaged { .. }) => Ok(None),
+        read => Ok(read?.and_then(|json| serde_json::from_slice(&json).ok())),
     }
-    Ok(trials)
+}
+
+/// The names of the test restore records and of the check reports, oldest first.
+async fn names(sites: &Sites) -> Result<(Vec<String>, Vec<String>), Error> {
+    let all = sites.available().list(FOLDER, "").await?.into_iter().map(|object| object.name);
+    Ok(all.partition(|name| !name.starts_with(CHECK_PREFIX)))
+}
+
+pub(crate) async fn check_names(sites: &Sites) -> Result<Vec<String>, Error> {
+    Ok(names(sites).await?.1)
+}
+
+/// A name for a check report that sorts after the previous one, whatever the hosts' clocks say.
+pub(crate) fn check_name(ended: WallMillis, previous: Option<&String>) -> String {
+    let previous = previous.and_then(|name| name.strip_prefix(CHECK_PREFIX)?.parse::<u64>().ok());
+    format!("{CHECK_PREFIX}{:013}", ended.0.max(previous.map_or(0, |at| at.saturating_add(1))))
+}
+
+/// The records that are not about to be removed.
+pub(crate) async fn current_names(sites: &Sites) -> Result<BTreeSet<String>, Error> {
+    let (trials, mut checks) = names(sites).await?;
+    Ok(trials.into_iter().rev().take(KEPT).chain(checks.pop()).collect())
+}
+
+async fn remove_old(sites: &Sites, seal: &Seal) -> Result<(), Error> {
+    let (mut old, _) = names(sites).await?;
+    old.truncate(old.len().saturating_sub(KEPT));
+    if old.is_empty() {
+        return Ok(());
+    }
+    // Retention keeps the backup of the last good test restore for as long as its record exists.
+    let good = read(sites, seal).await?.into_iter().rfind(|trial| trial.damage.is_none());
+    let good = good.map(|trial| trial.name());
+    old.retain(|name| Some(name) != good.as_ref());
+    sites.remove(&old).await
 }
 
 /// The backups whose last trial has failed. The newest trial is the last.
@@ -152,15 +224,14 @@ pub fn judge(trials: &[Trial], newest: Option<&Summary>, every: Option<Duration>
     let since = newest.filter(|newest| newest.began > last.began);
     let first = trials.iter().rev().nth(1).is_none_or(|before| before.damage.is_none());
     let next = match (first, since.is_some()) {
-        (true, false) => "the next base backup is taken anew",
-        (true, true) => "a new one was taken, and will be tried",
+        (true, false) => "a full base backup is taken next",
+        (true, true) => "a full base backup was taken and will be tested",
         (false, _) => {
-            "so did the one before, and this backup was taken anew: see whether the data itself is damaged, with \
-             pg_amcheck on each member"
+            "the previous test restore failed too, so the data itself may be damaged: run pg_amcheck on each member"
         }
     };
     let (backup, member) = (&last.backup, &last.member);
-    let damage = format!("a trial restore of backup {backup} on {member} failed: {what}; {next}");
+    let damage = format!("the test restore of backup {backup} on {member} failed: {what}; {next}");
     let due = since.zip(every).map(|(newest, every)| match first {
         true => newest.ended,
         false => newest.ended.max(later(last.ended, every)),
@@ -181,7 +252,7 @@ mod tests {
         Trial { began: WallMillis(at), damage: damage.map(str::to_owned), ..passed }
     }
 
-    fn backup(at: u64) -> Summary {
+    pub(super) fn backup(at: u64) -> Summary {
         Summary {
             id: format!("b{at}"),
             label: String::new(),

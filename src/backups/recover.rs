@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use quorate_backup::keep::Place;
-use quorate_backup::log::{self, Gatherer};
+use quorate_backup::log::{self, DamageStop, Gatherer};
 use quorate_backup::restore::{Recovery, Target, Then, running};
 use tokio::net::UnixListener;
 use tokio::sync::Notify;
@@ -114,9 +114,16 @@ pub struct Watched {
     /// Where the last record began, if the log has ended before the target.
     ran_out: Mutex<Option<Lsn>>,
     finished: AtomicBool,
+    /// Set if damaged WAL ends the replay instead of failing it.
+    damage: Option<DamageStop>,
 }
 
 impl Watched {
+    /// For a replay that treats damaged WAL as its end. The caller must check `stop` afterwards.
+    pub fn stopping_at_damage(stop: &DamageStop) -> Self {
+        Self { damage: Some(stop.clone()), ..Self::default() }
+    }
+
     /// Whether the target was a time, and the log has no commit after it: all of it was replayed.
     pub fn is_at_end(&self) -> bool {
         self.finished.load(Ordering::Relaxed)
@@ -189,7 +196,11 @@ pub async fn recover(order: &Order<'_>, place: &Place, watched: &Watched) -> Res
 async fn end_for_time(order: &Order<'_>, place: &Place) -> Result<Option<Lsn>, Error> {
     match order.target {
         Target::Time(_) if order.cut.is_none() => {
-            Ok(place.reach_of(order.timeline).await?.map(|reach| reach.to))
+            match place.reach_of(order.timeline).await {
+                // It may lie after the target.
+                Err(quorate_backup::Error::Damaged { .. }) => Ok(None),
+                reach => Ok(reach?.map(|reach| reach.to)),
+            }
         }
         _ => Ok(None),
     }
@@ -199,6 +210,11 @@ async fn end_for_time(order: &Order<'_>, place: &Place) -> Result<Option<Lsn>, E
 /// by the first commit after it, and there may be none.
 fn to_end<'a>(order: &Order<'a>, watched: &Watched, end: Option<Lsn>) -> Option<Order<'a>> {
     let last = watched.ran_out.lock().unwrap_or_else(PoisonError::into_inner).take()?;
+    // Damaged WAL may have had commits before that time.
+    let is_damaged = watched.damage.as_ref().is_some_and(|stop| stop.get().is_some());
+    if is_damaged && matches!(order.target, Target::Time(_)) {
+        return None;
+    }
     // The last record may be long, or the rest of its segment unused.
     if last.0.saturating_add(order.segment_bytes) < end?.0 {
         return None;
@@ -263,7 +279,7 @@ pub async fn halt(order: &Order<'_>, place: &Place, watched: &Watched) -> Result
 /// As [`halt`].
 pub async fn pause(order: &Order<'_>, place: &Place, watched: &Watched) -> Result<Lsn, Error> {
     let end = halt(order, place, watched).await?;
-    let history = log::ancestry(&place.sites, order.timeline).await?;
+    let history = log::usable_ancestry(&place.sites, &place.seal, order.timeline).await?;
     let timeline = history.timeline_of(Lsn(end.0.saturating_sub(1)));
     let mut required = Limits::read(order, true).await?;
     required.include_settings(&standalone::settings_of(order.data, order.user)?);
@@ -293,7 +309,7 @@ async fn halt_at(order: &Order<'_>, place: &Place, watched: &Watched) -> Result<
             continue;
         }
         let end = replayed?.map_err(|why| Error::Recovery { why, log: String::new() })?;
-        let history = log::ancestry(&place.sites, order.timeline).await?;
+        let history = log::usable_ancestry(&place.sites, &place.seal, order.timeline).await?;
         let (wal, bytes) = (order.data.join("pg_wal"), order.segment_bytes);
         order.user.act(|| cut(&wal, &history, end, bytes)).map_err(at(&wal))??;
         return Ok(end);
@@ -401,7 +417,7 @@ async fn replay_once<'a, T>(
     let (sites, seal) = (place.sites.clone(), place.seal.clone());
     let files = apart.unwrap_or(&spool).to_owned();
     let log = Gatherer::new(sites, seal, order.timeline, order.segment_bytes, files).await?;
-    let log = log.cut_at(order.cut);
+    let log = watched.damage.iter().fold(log.cut_at(order.cut), Gatherer::stop_at_damage);
 
     let program = runnable(order, &spool).await?;
     let mut server =

@@ -13,11 +13,12 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use quorate_backup::base::{self, Backups, Progress, Summary};
+use quorate_backup::base::{Backups, Progress, Summary};
+use quorate_backup::check::{Options, Report};
 use quorate_backup::keep::{Member, Place, Try, Work};
 use quorate_backup::log::{Reach, now};
 use quorate_backup::restore::{self, Target, choose};
-use quorate_backup::trial::Trial;
+use quorate_backup::trial::{Selection, Skipped, Source, Trial};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
@@ -66,11 +67,15 @@ pub struct Ground {
     query: Option<String>,
     database: String,
     bytes_per_second: u64,
+    /// The retention period.
+    retention: Duration,
 }
 
 /// How far a trial is, for people who wait.
 #[derive(Debug, Default)]
 pub struct Steps {
+    /// The check of the repositories.
+    pub check: Progress,
     /// The files.
     pub files: Arc<Progress>,
     /// The log.
@@ -82,6 +87,7 @@ pub struct Steps {
 #[derive(Debug, Default)]
 struct Findings {
     checked: Vec<String>,
+    skipped: Option<Skipped>,
     damage: Option<String>,
 }
 
@@ -118,6 +124,7 @@ impl Ground {
             query: backup.verify_query.clone(),
             database: backup.verify_database.clone(),
             bytes_per_second: backup.bytes_per_second_max.unwrap_or(PACE),
+            retention: super::plan(backup).window,
         }
     }
 }
@@ -127,49 +134,59 @@ pub fn by_itself(ground: Ground) -> Try {
     Arc::new(move |member, place| {
         let ground = ground.clone();
         Box::pin(async move {
-            let trial = verify(&member, &place, &ground, false, &Steps::default()).await?;
+            let (scope, steps) = ((Selection::InTurn, false), Steps::default());
+            let (trial, report) = verify(&member, &place, &ground, scope, &steps).await?;
             let (cluster, backup) = (&member.cluster, &trial.backup);
-            match &trial.damage {
-                None => info!(cluster, backup, "was restored on trial, and all is well"),
-                Some(damage) => warn!(cluster, backup, damage, "was restored on trial"),
+            for found in report.repositories.iter().filter_map(|one| one.summary()) {
+                warn!(cluster, found, "repository check");
+            }
+            let repositories = trial.verified_repositories.join(", ");
+            match (&trial.damage, &trial.skipped) {
+                (Some(damage), _) => warn!(cluster, backup, damage, "test restore failed"),
+                (None, Some(Skipped { why, .. })) => {
+                    warn!(cluster, backup, why, "test restore did not check the tables");
+                }
+                (None, None) => info!(cluster, backup, repositories, "test restore passed"),
             }
             Ok(())
         })
     })
 }
 
-/// Restores the newest backup beside the member's data, and tells all members what came of it. With `whole` nothing is
-/// taken from the last trial, so that the sites have to give everything.
+/// Checks the selected repositories, restores the newest backup from one of them next to the
+/// member's data, and records the result for all members. The second part of `scope` discards the
+/// files of the previous test restore first.
 ///
 /// # Errors
-/// It could not be tried here. That says nothing of the backup.
+/// The test could not run here. That says nothing about the backup.
 pub async fn verify(
     member: &Member,
     place: &Place,
     ground: &Ground,
-    whole: bool,
+    scope: (Selection, bool),
     steps: &Steps,
-) -> Result<Trial, String> {
+) -> Result<(Trial, Report), String> {
     let text = |error: quorate_backup::Error| error.to_string();
-    let tried = attempt(member, place, ground, whole, steps);
-    let trial = Work::Trial.does(&member.name, &place.sites, tried).await.map_err(text)??;
-    trial.create(&place.sites, &place.seal).await.map_err(text)?;
-    Ok(trial)
+    let tested = attempt(member, place, ground, scope, steps);
+    let tested = Work::Trial.does(&member.name, &place.sites, tested).await.map_err(text)??;
+    tested.0.create(&place.sites, &place.seal).await.map_err(text)?;
+    Ok(tested)
 }
 
 async fn attempt(
     member: &Member,
     place: &Place,
     ground: &Ground,
-    whole: bool,
+    (selection, whole): (Selection, bool),
     steps: &Steps,
-) -> Result<Trial, String> {
+) -> Result<(Trial, Report), String> {
     let text = |error: quorate_backup::Error| error.to_string();
-    let backups = Backups::read(&place.sites, &place.seal).await.map_err(text)?;
+    let available = Place { sites: place.sites.available(), ..place.clone() };
+    let backups = Backups::read(&available.sites, &place.seal).await.map_err(text)?;
     let asked = Instant::now();
     let reach = loop {
-        let reach = place.reach().await.map_err(text)?.ok_or("there is no log yet")?;
-        // The log of one that was taken just now is on its way.
+        let reach = available.reach().await.map_err(text)?.ok_or("there is no WAL yet")?;
+        // The WAL of a backup that has just ended is still being uploaded.
         let lacks = backups.newest().is_some_and(|newest| newest.stop > reach.to);
         if !lacks || asked.elapsed() > LOG_WAIT {
             break reach;
@@ -184,8 +201,20 @@ async fn attempt(
     let entered = spawn_blocking(move || own.enter(&of, needed + log, whole)).await;
     let lock = entered.map_err(|error| error.to_string())??;
     let began = now();
+    let options = Options {
+        bytes_per_second: Some(ground.bytes_per_second),
+        ..Options::all(&place.sites, ground.retention)
+    };
+    let source = Source::check(place, (backup, &reach), selection, options, &steps.check);
+    let source = source.await.map_err(text)?;
+    let restored = async {
+        match source.damage {
+            Some(damage) => Ok(Findings::damaged(damage)),
+            None => ground.restore(&source.place, &user, backup, &reach, steps).await,
+        }
+    };
     let found = tokio::select! {
-        found = ground.restore(place, &user, backup, &reach, steps) => found,
+        found = restored => found,
         why = ground.filling_up(LOOK) => {
             ground.leave(&user).await;
             return Err(why);
@@ -193,16 +222,20 @@ async fn attempt(
     };
     drop(lock);
     tokio::fs::remove_dir_all(&ground.log).await.ok();
-    let Findings { checked, damage } = found?;
-    Ok(Trial {
+    let Findings { checked, skipped, damage } = found?;
+    let trial = Trial {
         backup: backup.id.clone(),
         member: member.name.clone(),
         began,
         ended: now(),
         until: (reach.timeline(), reach.to),
         checked,
+        skipped,
+        repositories: place.sites.names(),
+        verified_repositories: if damage.is_none() { source.complete } else { Vec::new() },
         damage,
-    })
+    };
+    Ok((trial, source.report))
 }
 
 /// Removes what a trial has left as soon as the disk has better use for the room.
@@ -299,12 +332,6 @@ impl Ground {
         let major = Some(backup.version / 10_000);
         let binaries = Binaries::find(self.bin_dir.as_deref(), major, user).await;
         let binaries = binaries.map_err(|error| error.to_string())?;
-        let text = |error: quorate_backup::Error| error.to_string();
-        // What the last trial has left is not fetched again.
-        let lacks = base::lacks(&place.sites, &place.seal, &backup.id).await.map_err(text)?;
-        if let Some(object) = lacks {
-            return Ok(Findings::damaged(format!("{object} is gone, or has changed")));
-        }
         let data = self.dir.join("data");
         let job = restore::Job {
             data: data.clone(),
@@ -331,7 +358,8 @@ impl Ground {
             others: std::slice::from_ref(&self.beside),
             target: Target::Latest,
             inclusive: true,
-            cut: None,
+            // Later WAL was not checked, and may not have arrived in this repository yet.
+            cut: Some(reach.to),
             timeline: reach.timeline(),
             segment_bytes: control.segment_bytes,
             binaries: &binaries,
@@ -340,7 +368,7 @@ impl Ground {
         };
         let look = |socket: PathBuf| -> futures_util::future::BoxFuture<'_, Findings> {
             steps.looks.store(true, Relaxed);
-            Box::pin(self.look(socket, &binaries, user))
+            Box::pin(self.look(socket, &binaries, user, backup.version / 10_000))
         };
         let found = recover_and(&order, place, &steps.log, Some(&self.log), look).await;
         let found = match found {
@@ -371,24 +399,31 @@ impl Ground {
         }
     }
 
-    /// Has the server say how it is.
-    async fn look(&self, socket: PathBuf, binaries: &Binaries, user: &OsUser) -> Findings {
+    /// Checks the tables of the restored server, and runs the operator's query.
+    async fn look(
+        &self,
+        socket: PathBuf,
+        binaries: &Binaries,
+        user: &OsUser,
+        major: u32,
+    ) -> Findings {
         let ask = |program: &str| {
             let command = Command::new(&binaries.program(program), user, CHECK).apart();
+            let command = command.env("PGOPTIONS", session_options(major));
             command.arg("-h").arg(&socket).args(["-p", PORT, "-U", super::SUPERUSER])
         };
-        let mut found = Findings::default();
-        // Since PostgreSQL 14.
-        if binaries.program("pg_amcheck").is_file() {
+        let mut found = if binaries.program("pg_amcheck").is_file() {
             match ask("pg_amcheck").args(["--all", "--install-missing"]).run().await {
-                Ok(said) if said.success => found.checked.push("pg_amcheck".to_owned()),
-                Ok(said) if said.status == FOUND => {
-                    found.damage = Some(format!("pg_amcheck: {}", excerpt(&said)));
-                    return found;
-                }
-                Ok(said) => warn!(why = excerpt(&said), "pg_amcheck could not look"),
-                Err(error) => warn!(%error, "pg_amcheck could not look"),
+                Ok(output) => amcheck_findings(&output),
+                Err(error) => Findings::skipped(format!("pg_amcheck failed: {error}"), true),
             }
+        } else if major < 14 {
+            Findings::skipped("pg_amcheck needs PostgreSQL 14 or later".to_owned(), false)
+        } else {
+            Findings::skipped("pg_amcheck is not installed".to_owned(), false)
+        };
+        if found.damage.is_some() {
+            return found;
         }
         if let Some(query) = &self.query {
             let psql = ask("psql").args(["-X", "-q", "-A", "-t", "-v", "ON_ERROR_STOP=1"]);
@@ -411,19 +446,58 @@ impl Steps {
     pub fn said(&self) -> String {
         let (done, total) = (self.files.done.load(Relaxed), self.files.total.load(Relaxed));
         match (self.log.files.load(Relaxed), total) {
-            (0, 0) => "it begins".to_owned(),
+            (0, 0) => format!("repository check: {} MB", self.check.done.load(Relaxed) >> 20),
             (0, total) => format!("files: {}%", done * 100 / total),
             (log, _) if self.looks.load(Relaxed) => {
-                format!("log: {log} files; the tables are looked at")
+                format!("WAL: {log} files; checking the tables")
             }
-            (log, _) => format!("log: {log} files"),
+            (log, _) => format!("WAL: {log} files"),
         }
     }
 }
 
 impl Findings {
     fn damaged(why: String) -> Self {
-        Self { checked: Vec::new(), damage: Some(why) }
+        Self { damage: Some(why), ..Self::default() }
+    }
+
+    fn skipped(why: String, failed: bool) -> Self {
+        Self { skipped: Some(Skipped { why, failed }), ..Self::default() }
+    }
+}
+
+/// Settings for the checking sessions. They override `ALTER DATABASE` and `ALTER ROLE`, whose limits
+/// are meant for production traffic.
+fn session_options(major: u32) -> String {
+    let settings = [
+        (0, "statement_timeout=0"),
+        (0, "lock_timeout=0"),
+        (0, "idle_in_transaction_session_timeout=0"),
+        (0, "default_transaction_read_only=off"),
+        (0, "lc_messages=C"),
+        (14, "idle_session_timeout=0"),
+        (17, "transaction_timeout=0"),
+    ];
+    let known = settings.iter().filter(|(since, _)| major >= *since);
+    known.map(|(_, setting)| format!("-c {setting}")).collect::<Vec<_>>().join(" ")
+}
+
+/// Interprets the result of `pg_amcheck`. It exits with 2 for any failed query, not only for
+/// corruption, and with 0 although it has skipped a database.
+fn amcheck_findings(output: &Output) -> Findings {
+    let is_interrupted = |line: &str| {
+        is_local(line) || line.contains("canceling statement") || line.contains("out of memory")
+    };
+    let mut errors = output.stdout.lines().filter(|line| line.contains("ERROR:")).peekable();
+    // Heap corruption is reported as rows, without an error.
+    let has_rows = output.stdout.lines().any(|line| line.contains("\", block "));
+    let is_only_interrupted = !has_rows && errors.peek().is_some() && errors.all(is_interrupted);
+    if output.status == FOUND && !is_only_interrupted {
+        Findings::damaged(format!("pg_amcheck: {}", excerpt(output)))
+    } else if output.success && !output.stderr.contains("skipping database") {
+        Findings { checked: vec!["pg_amcheck".to_owned()], ..Findings::default() }
+    } else {
+        Findings::skipped(format!("pg_amcheck failed: {}", excerpt(output)), true)
     }
 }
 
@@ -499,6 +573,29 @@ mod tests {
         );
         assert_eq!(last_words("gone", "LOG:  x"), "gone");
         assert!(!is_local(log) && is_local("PANIC:  could not write: No space left on device"));
+    }
+
+    #[test]
+    fn an_interrupted_amcheck_is_neither_a_pass_nor_damage() {
+        let result = |code: u8, stdout: &str, stderr: &str| {
+            let (stdout, stderr) = (stdout.to_owned(), stderr.to_owned());
+            let status = format!("exit status: {code}");
+            let found = amcheck_findings(&Output { success: code == 0, status, stdout, stderr });
+            (found.checked.len(), found.skipped.is_some(), found.damage.is_some())
+        };
+        let (passed, skipped, damaged) = ((1, false, false), (0, true, false), (0, false, true));
+        let canceled =
+            "btree index \"d.s.i\":\n    ERROR:  canceling statement due to user request\n";
+        let heap = "heap table \"d.s.t\", block 3, offset 1:\n    xmin 9 precedes oldest\n";
+        let index = "btree index \"d.s.i\":\n    ERROR:  item order invariant violated\n";
+        assert_eq!(result(0, "", ""), passed);
+        assert_eq!(result(0, "", "pg_amcheck: warning: skipping database \"d\": amcheck"), skipped);
+        assert_eq!(result(1, "", "pg_amcheck: error: query failed"), skipped);
+        assert_eq!(result(2, canceled, ""), skipped);
+        for corruption in [heap, index] {
+            assert_eq!(result(2, corruption, ""), damaged);
+            assert_eq!(result(2, &[canceled, corruption].concat(), ""), damaged);
+        }
     }
 
     #[test]

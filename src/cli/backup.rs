@@ -4,10 +4,12 @@
 //! may be what was lost.
 
 mod accept;
+mod check;
 mod export;
 mod key;
 mod list;
 mod retention;
+mod timelines;
 mod verify;
 
 use std::path::{Path, PathBuf};
@@ -50,9 +52,17 @@ enum Order {
         #[arg(long)]
         fast: bool,
     },
-    /// Restore the newest backup beside the data of this node's member, and see whether all is well
+    /// List the timelines, with their parents, fork points and restorable times
+    Timelines,
+    /// Read every object in each repository, and repair damaged or missing ones from another. Needs no PostgreSQL
+    Check {
+        /// Only report, and write nothing
+        #[arg(long)]
+        no_repair: bool,
+    },
+    /// Run a test restore of the newest backup next to the data of this node's member
     Verify {
-        /// Have the sites give everything, also what the last trial has left here
+        /// Read all repositories instead of the one whose turn it is, and restore into an empty directory
         #[arg(long)]
         whole: bool,
     },
@@ -93,11 +103,20 @@ pub(super) struct File {
 impl Order {
     /// Whether the command accepts `--repository`.
     fn is_read_only(&self) -> bool {
-        matches!(self, Self::List | Self::Verify { .. } | Self::Export(_) | Self::ExportWal(_))
+        matches!(
+            self,
+            Self::List
+                | Self::Timelines
+                | Self::Check { .. }
+                | Self::Verify { .. }
+                | Self::Export(_)
+                | Self::ExportWal(_)
+        )
     }
 }
 
 /// What is known of backups on this machine.
+#[derive(Clone)]
 pub(super) struct Known {
     pub(super) backup: Backup,
     /// All repositories, or only the one that `--repository` selects (read-only then).
@@ -255,6 +274,8 @@ pub(super) async fn run(
     let result = match &args.command {
         Order::List => list::list(&known, cluster, format).await,
         Order::Now { fast } => now(&known, cluster, *fast, format).await,
+        Order::Timelines => timelines::timelines(&known, cluster, format).await,
+        Order::Check { no_repair } => check::check(&known, cluster, !no_repair, format).await,
         Order::Verify { whole } => verify::verify(&known, cluster, *whole, format).await,
         Order::Export(args) => export::backup(args, &known, cluster, format).await,
         Order::ExportWal(args) => export::wal(args, &known, cluster, format).await,
@@ -270,7 +291,11 @@ pub(super) async fn run(
     if let Some(node) = &known.node
         && !matches!(
             args.command,
-            Order::List | Order::Retention(_) | Order::Export(_) | Order::ExportWal(_)
+            Order::List
+                | Order::Timelines
+                | Order::Retention(_)
+                | Order::Export(_)
+                | Order::ExportWal(_)
         )
     {
         let is_meant = |name: &str| cluster.is_none_or(|wanted| wanted == name);

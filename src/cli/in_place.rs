@@ -91,15 +91,15 @@ pub(super) async fn run(mut context: Context, args: &RestoreArgs) -> Result<(), 
     let choice = Chosen::of(args, &known, (&cluster, &system), &place).await?;
     let target = args.target.target();
     let layout = layout(own)?;
-    let log = choice.reach.to.0.saturating_sub(choice.backup.start.0);
-    let bytes = choice.backup.data_bytes.saturating_add(log);
-    has_room(&layout, choice.backup.data_bytes)?;
+    let log = choice.plan.reach.to.0.saturating_sub(choice.plan.backup.start.0);
+    let bytes = choice.plan.backup.data_bytes.saturating_add(log);
+    has_room(&layout, choice.plan.backup.data_bytes)?;
     let outlook = Outlook {
         cluster: cluster.clone(),
         member: member.clone(),
-        backup: choice.backup.id.clone(),
-        from_unix_ms: choice.window.times.0.0,
-        to_unix_ms: choice.window.times.1.0,
+        backup: choice.plan.backup.id.clone(),
+        from_unix_ms: choice.plan.window.times.0.0,
+        to_unix_ms: choice.plan.window.times.1.0,
         about_ms: bytes.saturating_mul(1000) / BYTES_PER_SECOND,
         empties_unlogged_tables: true,
         problems,
@@ -109,10 +109,9 @@ pub(super) async fn run(mut context: Context, args: &RestoreArgs) -> Result<(), 
     if args.dry_run {
         let would = format!(
             "{member} would get the data from backup {} within about {about}, and be the next primary. {given_up}. \
-             {UNLOGGED}. Everything from {} to {} can be reached",
+             {UNLOGGED}. Everything {} can be reached",
             outlook.backup,
-            output::time(outlook.from_unix_ms),
-            output::time(outlook.to_unix_ms),
+            choice.catalog.ranges_text(),
         );
         return report(context.format, &outlook, &would, &outlook.problems);
     }
@@ -123,7 +122,8 @@ pub(super) async fn run(mut context: Context, args: &RestoreArgs) -> Result<(), 
     );
     consent.ask_for_name(&question, &cluster)?;
 
-    let theirs = tablespaces(&place.sites, &place.seal, &choice.backup.id).await.map_err(failed)?;
+    let theirs =
+        tablespaces(&place.sites, &place.seal, &choice.plan.backup.id).await.map_err(failed)?;
     let elsewhere =
         layout.provide_for_restored(&theirs, BootClock.wall(), &user).map_err(failed)?;
     files::ensure_dir(&layout.restored_dir(), 0o700, &user).map_err(failed)?;

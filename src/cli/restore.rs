@@ -6,10 +6,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use quorate_backup::base::{Backups, Progress as Bytes, Summary};
-use quorate_backup::keep::Place;
-use quorate_backup::log::{self, Reach};
-use quorate_backup::restore::{self, Target, WallMicros, Window, find};
+use quorate_backup::base::Progress as Bytes;
+use quorate_backup::keep::{self, Catalog, Place, RestorePlan};
+use quorate_backup::log::{self, DamageStop, Reach};
+use quorate_backup::restore::{self, Target, WallMicros};
 use serde::Serialize;
 
 use super::backup::{File, Known, failed, files, is_of_member, watched};
@@ -31,7 +31,11 @@ use crate::postgres::standalone::{self, Settings};
 /// Longest wait for the control plane, which a restore can do without.
 const ANSWER: Duration = Duration::from_secs(10);
 
-const NO_LOG: &str = "there is no log that leads there";
+const NO_LOG: &str = "there is no WAL that leads there";
+const IDLE_HINT: &str = "an idle cluster archives its WAL every 10 minutes: omit the target to restore every archived \
+                         commit, or run SELECT pg_switch_wal() on the primary and try again";
+/// Timelines that are skipped if the repository cannot say which one is free.
+const TIMELINES_SKIPPED: u32 = 8;
 
 /// Arguments of `hactl restore`.
 #[derive(Debug, Args)]
@@ -139,6 +143,8 @@ struct Restored {
     into: PathBuf,
     from_unix_ms: u64,
     to_unix_ms: u64,
+    /// Whether a restore without a target is known to lack later commits.
+    incomplete: bool,
     /// Whether the server stays in recovery.
     in_recovery: bool,
     /// Absent in a dry run.
@@ -220,11 +226,12 @@ pub(super) async fn run(
     let (cluster, system) = wanted(&known, cluster, args.system.as_deref()).await?;
     let place = known.open(&cluster, &system).await?;
     let choice = Chosen::of(args, &known, (&cluster, &system), &place).await?;
-    let window = choice.window.times;
+    let window = choice.plan.window.times;
     let in_recovery = args.target_action == Some(TargetAction::Pause);
     let mut restored = Restored {
         cluster,
-        backup: choice.backup.id.clone(),
+        backup: choice.plan.backup.id.clone(),
+        incomplete: choice.plan.incomplete,
         into: into.clone(),
         from_unix_ms: window.0.0,
         to_unix_ms: window.1.0,
@@ -234,11 +241,10 @@ pub(super) async fn run(
     if args.dry_run {
         return output::value(format, &restored, || {
             format!(
-                "{} would be restored from backup {}; everything from {} to {} can be reached\n",
+                "{} would be restored from backup {}; everything {} can be reached\n",
                 restored.cluster,
                 restored.backup,
-                output::time(window.0.0),
-                output::time(window.1.0)
+                choice.catalog.ranges_text()
             )
         });
     }
@@ -252,7 +258,8 @@ pub(super) async fn run(
         finish: if in_recovery { Finish::Paused } else { Finish::Promoted },
         settings,
     };
-    let binaries = fill(args, &known, &place, &choice, &to, format).await?;
+    let Filled { binaries, incomplete } = fill(args, &known, &place, &choice, &to, format).await?;
+    restored.incomplete = incomplete;
     let commands = Commands::new(&to, &binaries);
     let (state, next) = match in_recovery {
         true => (
@@ -300,14 +307,10 @@ pub(super) async fn reach(place: &Place) -> Result<Reach, Failure> {
     place.reach().await.map_err(failed)?.ok_or_else(|| failed(NO_LOG))
 }
 
-/// The way to a target.
+/// The backup and the WAL that lead to a target.
 pub(super) struct Chosen {
-    pub(super) backup: Summary,
-    pub(super) reach: Reach,
-    /// What else the same log leads to.
-    pub(super) window: Window,
-    /// What to begin with if that backup turns out to be damaged.
-    instead: Option<String>,
+    pub(super) plan: RestorePlan,
+    pub(super) catalog: Catalog,
 }
 
 impl Chosen {
@@ -321,88 +324,47 @@ impl Chosen {
         if args.target.target() == Target::Latest {
             place.keys.require_newest().map_err(failed)?;
         }
-        let backups = Backups::read(&place.sites, &place.seal).await.map_err(failed)?.readable;
-        let log = reaches(args, known, of, place).await?;
-        let (target, doubted) = (args.target.target(), place.doubted().await);
-        let among = match &args.backup {
-            None => &backups[..],
-            Some(id) => {
-                std::slice::from_ref(backups.iter().find(|b| b.id == *id).ok_or_else(|| {
-                    Failure::refused(format!("there is no backup {id}"), "see `hactl backup list`")
-                })?)
-            }
+        let (target, timeline) = (args.target.target(), args.timeline.map(Timeline));
+        if let (Some(node), None) = (&known.node, timeline)
+            && let Some(member) = node.members.iter().find(|member| member.cluster.as_str() == of.0)
+        {
+            keep::archive_target(&node.backup_note(member), place, &target).await;
+        }
+        let mut catalog = known.catalog(place, of.0, timeline).await?;
+        // The end of the WAL may be in a repository that does not respond.
+        let has_all = place.sites.health().len() == known.backup.sites.len();
+        // Only the cluster knows that nothing was committed since its last upload.
+        if catalog.is_after_end(&target)
+            && has_all
+            && timeline.is_none()
+            && let Some(until) = sent_until(known, of).await
+        {
+            // Read again, to include what was uploaded before the cluster answered.
+            catalog = known.catalog(place, of.0, None).await?;
+            catalog.extend_until(until);
+        }
+        let plan = catalog.plan(&target, args.backup.as_deref()).map_err(|error| {
+            let is_after_end = match target {
+                Target::Lsn(lsn) => catalog.wal_end().is_some_and(|(_, end)| lsn > end),
+                _ => catalog.is_after_end(&target),
+            };
+            let may_be_idle = is_after_end && timeline.is_none();
+            Failure::refused(error.to_string(), if may_be_idle { IDLE_HINT } else { "" })
+        })?;
+        plan.notes.iter().try_for_each(|note| output::note(note))?;
+        Ok(Self { plan, catalog })
+    }
+
+    /// Explains why the files were not restored, and names a backup that does not need the damaged object.
+    async fn failure(&self, place: &Place, target: &Target, error: &restore::Error) -> Failure {
+        let object = match error {
+            restore::Error::Site(quorate_backup::Error::Damaged { name, .. }) => name.clone(),
+            restore::Error::Absent(backup) => format!("backup/{backup}"),
+            _ => return failed(error),
         };
-        let (choice, reach) = find(among, &log, &target, &doubted).map_err(failed)?;
-        if reach.is_cut && target == Target::Latest {
-            output::note(&format!(
-                "the log at the sites has a gap from {} on: this restore ends there, and LACKS WHAT WAS COMMITTED \
-                 AFTER {}, or some time before that",
-                reach.to,
-                output::time(reach.until.0)
-            ))?;
-        }
-        if reach.is_cut && matches!(target, Target::Transaction(_) | Target::Name(_)) {
-            output::note(&format!(
-                "the log at the sites has a gap from {} on: the restore fails if its target does not lie before that",
-                reach.to
-            ))?;
-        }
-        // Newer ones refer to what it has.
-        let older: Vec<_> = backups.iter().filter(|b| b.id < choice.backup.id).cloned().collect();
-        let instead = find(&older, std::slice::from_ref(reach), &target, &doubted).ok();
-        if let (Target::Name(_), Some((other, _))) = (&target, &instead) {
-            output::note(&format!(
-                "a restore point of before {} is not found from backup {}: for that add --backup {}",
-                output::time(choice.backup.ended.0),
-                choice.backup.id,
-                other.backup.id
-            ))?;
-        }
-        Ok(Self {
-            backup: choice.backup.clone(),
-            reach: reach.clone(),
-            window: choice.window,
-            instead: instead.map(|(other, _)| other.backup.id.clone()),
-        })
+        let advice = self.catalog.advice_without(place, target, &self.plan, &object).await;
+        failed(format!("{error}. {advice}"))
     }
-
-    /// Why its files did not come, with another way if there is one.
-    fn failure(&self, error: &restore::Error) -> Failure {
-        match (error, &self.instead) {
-            (restore::Error::Site(quorate_backup::Error::Damaged { .. }), Some(other)) => failed(
-                format!("{error}. An older backup leads there as well: add --backup {other}"),
-            ),
-            _ => failed(error),
-        }
-    }
-}
-
-/// What a restore can reach. While nobody writes, the sites hear nothing: then only the cluster knows that they have
-/// everything until now.
-async fn reaches(
-    args: &RestoreArgs,
-    known: &Known,
-    of: (&str, &str),
-    place: &Place,
-) -> Result<Vec<Reach>, Failure> {
-    let timeline = args.timeline.map(Timeline);
-    let mut found = place.reaches(timeline).await.map_err(failed)?;
-    let newest = found.first().ok_or_else(|| failed(NO_LOG))?;
-    let is_later = matches!(args.target.target(), Target::Time(at) if at > newest.until);
-    // The end of the log may be at a site that does not answer.
-    let has_all = place.sites.health().len() == known.backup.sites.len();
-    if is_later
-        && has_all
-        && timeline.is_none()
-        && let Some(until) = sent_until(known, of).await
-    {
-        // Anew: it has to have what was sent before the cluster said so.
-        found = place.reaches(None).await.map_err(failed)?;
-        if let Some(newest) = found.first_mut() {
-            newest.until = until.max(newest.until);
-        }
-    }
-    Ok(found)
 }
 
 /// Until when the sites have everything, as `hactl status` says on this node.
@@ -417,9 +379,11 @@ async fn sent_until(known: &Known, (cluster, system): (&str, &str)) -> Option<Wa
 /// is made of it can go on with them.
 async fn leave_timelines(order: &Order<'_>, place: &Place) -> Result<(), Failure> {
     let newest = log::timelines(&place.sites).await.map_err(failed)?.pop_last();
-    let next = place.sites.free_timeline(newest.unwrap_or(order.timeline).0).await;
-    let (wal, next) = (order.data.join("pg_wal"), Timeline(next.map_err(failed)?));
-    history::fill_below(&wal, order.timeline, next, order.user).map(drop).map_err(failed)
+    let newest = newest.unwrap_or(order.timeline).0;
+    let next = place.sites.free_timeline(newest).await.unwrap_or(newest + TIMELINES_SKIPPED);
+    let (wal, next) = (order.data.join("pg_wal"), Timeline(next));
+    let fill = || history::fill_below(&wal, order.timeline, next, order.user);
+    order.user.act(fill)?.map(drop).map_err(failed)
 }
 
 /// Whether the destination is a paused restore that can replay on to the target.
@@ -432,11 +396,17 @@ async fn can_continue(
     let Some(paused) = Paused::read(&to.data, &to.user) else { return false };
     let Ok(control) = controldata::read(binaries, &to.user, &to.data).await else { return false };
     args.backup.is_none()
-        && paused.is_continued_by(&control, chosen.backup.system, &chosen.reach)
+        && paused.is_continued_by(&control, chosen.plan.backup.system, &chosen.plan.reach)
         && paused.precedes(&args.target.target(), !args.before)
 }
 
-/// Restores the files and replays WAL to the target. Returns the programs that did it.
+/// The outcome of [`fill`].
+pub(super) struct Filled {
+    binaries: Binaries,
+    incomplete: bool,
+}
+
+/// Restores the files and replays WAL to the target.
 pub(super) async fn fill(
     args: &RestoreArgs,
     known: &Known,
@@ -444,8 +414,9 @@ pub(super) async fn fill(
     chosen: &Chosen,
     to: &Destination,
     format: Format,
-) -> Result<Binaries, Failure> {
-    let (Chosen { backup, reach, .. }, user) = (chosen, &to.user);
+) -> Result<Filled, Failure> {
+    let (RestorePlan { backup, reach, .. }, user) = (&chosen.plan, &to.user);
+    let target = args.target.target();
     let binaries = Binaries::find(to.bin_dir.as_deref(), Some(backup.version / 10_000), user);
     let binaries = binaries.await.map_err(failed)?;
     to.settings.check(&binaries, user).await.map_err(|error| Failure::Usage(error.to_string()))?;
@@ -470,9 +441,9 @@ pub(super) async fn fill(
     } else {
         let progress = Arc::new(Bytes::default());
         let restored = restore::restore(&job, &place.sites, &place.seal, &progress);
-        watched(restored, format, || files(&progress))
-            .await
-            .map_err(|error| chosen.failure(&error))?;
+        if let Err(error) = watched(restored, format, || files(&progress)).await {
+            return Err(chosen.failure(place, &target, &error).await);
+        }
     }
     for file in standalone::detach(&to.data, user, Some(&to.settings)).map_err(failed)? {
         output::note(&format!(
@@ -485,7 +456,7 @@ pub(super) async fn fill(
     let order = Order {
         data: &to.data,
         others: &job.others,
-        target: args.target.target(),
+        target: target.clone(),
         inclusive: !args.before,
         cut: reach.cut(),
         timeline: reach.timeline(),
@@ -497,7 +468,8 @@ pub(super) async fn fill(
     if to.finish != Finish::Member {
         leave_timelines(&order, place).await?;
     }
-    let replay = Watched::default();
+    let stop = DamageStop::default();
+    let replay = Watched::stopping_at_damage(&stop);
     let first = backup.start.min(control.redo).0 / control.segment_bytes;
     let all = reach.to.0.div_ceil(control.segment_bytes).saturating_sub(first);
     let how_far = || {
@@ -512,11 +484,26 @@ pub(super) async fn fill(
             Finish::Member => halt(&order, place, &replay).await.map(drop),
         }
     };
-    watched(replayed, format, how_far).await.map_err(failed)?;
+    let replayed = watched(replayed, format, how_far).await;
+    place.sites.damage_seen().iter().try_for_each(|note| output::note(note))?;
+    let mut incomplete = chosen.plan.incomplete;
+    match (replayed, stop.get()) {
+        (Err(_), Some(damage)) => {
+            let refusal =
+                chosen.catalog.refusal_after(place, &target, &damage, control.segment_bytes);
+            return Err(failed(refusal.await));
+        }
+        (Err(error), None) => return Err(failed(error)),
+        (Ok(()), Some(damage)) if target == Target::Latest => {
+            output::note(&damage.note())?;
+            incomplete = true;
+        }
+        (Ok(()), _) => {}
+    }
     if replay.is_at_end() && order.target != Target::Latest {
         output::note(
             "the repositories have no commit after that time: all their WAL was replayed",
         )?;
     }
-    Ok(binaries)
+    Ok(Filled { binaries, incomplete })
 }

@@ -40,8 +40,17 @@ pub struct Coverage {
     pub until: Option<WallMillis>,
     /// The newest base backup.
     pub base: Option<Base>,
-    /// When a restore was last tried and all was well.
+    /// When the repository that was proven longest ago passed its test restore; `None` if one has not.
     pub verified: Option<WallMillis>,
+    /// Why that test restore did not check the tables.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unchecked: Option<String>,
+    /// The repositories that are down or lag behind the others.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub incomplete: Vec<String>,
+    /// The repositories with damaged or missing objects that a check could not repair.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub damaged: Vec<String>,
     /// How many sites do not answer.
     pub sites_away: u32,
     /// Whether people have been given the key; `None` if that is not known.
@@ -106,7 +115,7 @@ impl Coverage {
             until: sent.until,
             sites_away: sent.sites_away,
             streams: all.iter().any(|one| one.streams),
-            verified: all.iter().filter_map(|one| one.verified).max(),
+            incomplete: sent.incomplete.clone(),
             ..looked.clone()
         })
     }
@@ -154,8 +163,17 @@ impl Coverage {
         let behind = span(since(until, now));
         let (from, until) = (calendar::second(from.0), calendar::second(until.0));
         let verified = match self.verified {
-            Some(at) => format!("verified {}", ago(at)),
+            Some(at) => match &self.unchecked {
+                None => format!("verified {}", ago(at)),
+                Some(why) => format!("restored {} but tables not checked ({why})", ago(at)),
+            },
             None => "not verified yet".to_owned(),
+        };
+        let lagging = self.incomplete.iter().filter(|name| !self.damaged.contains(name));
+        let lacking: Vec<_> = self.damaged.iter().chain(lagging).map(String::as_str).collect();
+        let lacking = match lacking[..] {
+            [] => String::new(),
+            _ => format!("; not fully recoverable from {}", lacking.join(" or ")),
         };
         let away = match self.sites_away {
             0 => "",
@@ -169,7 +187,7 @@ impl Coverage {
             Some(leader) => format!("follows {leader}; "),
         };
         format!(
-            "{follows}recoverable from {from} to {until}, {behind} behind, {verified}{away}{command}"
+            "{follows}recoverable from {from} to {until}, {behind} behind, {verified}{away}{lacking}{command}"
         )
     }
 }
@@ -220,6 +238,10 @@ mod tests {
         let verified = Some(WallMillis(now.0 - 3 * DAY));
         let tried = Coverage { verified, sites_away: 1, ..known.clone() };
         assert_eq!(tried.said(now), format!("{said}, verified 3 days ago, one site is away"));
+        let (unchecked, damaged) = (Some("no pg_amcheck".to_owned()), vec!["s3://b".to_owned()]);
+        let doubtful = Coverage { verified, unchecked, damaged, ..known.clone() };
+        let doubts = "restored 3 days ago but tables not checked (no pg_amcheck); not fully recoverable from s3://b";
+        assert_eq!(doubtful.said(now), format!("{said}, {doubts}"));
         let none = Coverage { from: None, ..known };
         assert_eq!(none.said(now), "not recoverable yet: there is no base backup with its log");
         let ran = |ended| Some(Ran { ended, ..Ran::default() });

@@ -49,3 +49,4 @@ mod switchovers;
 mod takeovers;
 mod upgrade;
 mod upkeep;
+mod verification;

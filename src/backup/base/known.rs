@@ -61,7 +61,9 @@ impl Known {
     /// Asks the sites. What cannot be read counts as not there: it is written once more.
     pub async fn find(sites: &Sites, seal: &Seal) -> Result<(Self, Packs), Error> {
         let (mut known, mut packs) = (Self::default(), Packs::default());
-        let there = pack::list(sites).await?;
+        let mut there = pack::list(sites).await?;
+        let lost = crate::trial::lost_objects(sites, seal).await?;
+        there.retain(|id, _| !lost.contains(&pack::name(id)));
         let backups = Backups::read(sites, seal).await?;
         let complete: Vec<String> = backups.readable.into_iter().map(|b| b.id).collect();
         if let Some(newest) = complete.last() {

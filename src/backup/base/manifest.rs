@@ -259,13 +259,19 @@ async fn read<L: DeserializeOwned>(
     seal: &Seal,
     id: &str,
 ) -> Result<Option<(Summary, L)>, Error> {
-    let open = |object: Bytes| {
-        let (summary, rest) = split(&object).ok_or_else(|| damaged(id, "it is too short"))?;
-        let summary = open_summary(seal, id, summary)?;
-        let list = seal.open(&list_name(id), rest, LIST_BYTES_MAX)?;
-        Ok((summary, serde_json::from_slice(&list).map_err(|error| damaged(id, error))?))
-    };
-    sites.read_as(&name(id), None, open).await
+    sites.read_as(&name(id), None, |object| open(seal, id, &object)).await
+}
+
+fn open<L: DeserializeOwned>(seal: &Seal, id: &str, object: &[u8]) -> Result<(Summary, L), Error> {
+    let (summary, rest) = split(object).ok_or_else(|| damaged(id, "it is too short"))?;
+    let summary = open_summary(seal, id, summary)?;
+    let list = seal.open(&list_name(id), rest, LIST_BYTES_MAX)?;
+    Ok((summary, serde_json::from_slice(&list).map_err(|error| damaged(id, error))?))
+}
+
+/// Authenticates a whole manifest, and returns the packs that it needs.
+pub(crate) fn open_packs(seal: &Seal, id: &str, object: &[u8]) -> Result<Vec<Pack>, Error> {
+    open(seal, id, object).map(|(_, Packs { packs })| packs)
 }
 
 /// A list without its files, which are nearly all of it.

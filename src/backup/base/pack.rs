@@ -223,12 +223,13 @@ pub async fn contents(
     if begin >= end || end - begin > CONTENTS_BYTES_MAX as u64 {
         return Err(damaged(id, "its end does not say where its contents begin"));
     }
-    let open = |sealed: Bytes| {
-        let plain = seal.open(&contents_name(id), &sealed, CONTENTS_BYTES_MAX)?;
-        let contents = Contents::parse(id, plain);
-        contents.ok_or_else(|| damaged(id, "its contents are not those of a pack"))
-    };
-    read(sites, id, begin..end, open).await
+    read(sites, id, begin..end, |sealed| open_contents(seal, id, &sealed)).await
+}
+
+/// Authenticates and parses the table of contents of a pack.
+pub fn open_contents(seal: &Seal, id: &str, sealed: &[u8]) -> Result<Contents, Error> {
+    let plain = seal.open(&contents_name(id), sealed, CONTENTS_BYTES_MAX)?;
+    Contents::parse(id, plain).ok_or_else(|| damaged(id, "its contents are not those of a pack"))
 }
 
 #[cfg(test)]

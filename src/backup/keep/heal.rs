@@ -11,7 +11,8 @@ use tokio::time::{Instant, sleep};
 use tracing::warn;
 
 use super::{Place, TICK};
-use crate::{Error, retention};
+use crate::Error;
+use crate::check::{Retained, validate};
 
 /// How long a new primary waits before it compares sites that it has no doubt about.
 const FIRST: Duration = Duration::from_secs(3600);
@@ -45,6 +46,16 @@ impl Healer {
         self.leads.store(leads, Ordering::Relaxed);
     }
 
+    /// The repositories that are down, or have lacked objects for a while, and cannot restore
+    /// everything alone.
+    pub(super) fn incomplete(&self) -> Vec<String> {
+        let is_behind = self.behind_since.is_some_and(|since| since.elapsed() > BEHIND);
+        let all = self.place.sites.names().into_iter().zip(self.place.sites.health());
+        let lagging =
+            all.filter(|(_, health)| health.why.is_some() || is_behind && health.lacks > 0);
+        lagging.map(|(name, _)| name).collect()
+    }
+
     /// What is wrong with sites that answer.
     pub(super) fn problems(&mut self) -> Vec<String> {
         let mut behind = self.place.sites.health();
@@ -52,7 +63,10 @@ impl Healer {
         let since = self.behind_since.unwrap_or_else(Instant::now);
         self.behind_since = Some(since).filter(|_| !behind.is_empty());
         let behind = behind.iter().filter(|_| since.elapsed() > BEHIND).map(|site| {
-            format!("{}: it is still getting what it has missed, and cannot serve alone", site.site)
+            format!(
+                "{}: it lacks objects and cannot restore alone; they are being copied",
+                site.site
+            )
         });
         behind.chain(self.refused.borrow().clone()).collect()
     }
@@ -65,7 +79,8 @@ async fn heal(
 ) -> Infallible {
     let (mut due, mut may) = (Instant::now() + FIRST, Instant::now());
     loop {
-        let copied = place.sites.catch_up().await;
+        let copied =
+            place.sites.catch_up_with(|name, copy| validate(&place, name, copy).is_ok()).await;
         refused.send_replace(copied.err().map(|error| error.to_string()));
         let now = Instant::now();
         let is_calm = place.sites.health().iter().all(|site| site.why.is_none() && site.lacks == 0);
@@ -85,6 +100,9 @@ async fn heal(
 }
 
 async fn compare(place: &Place) -> Result<(), Error> {
-    let marks = retention::marked(&place.sites, &place.seal).await?;
-    place.sites.compare(|name| !marks.contains_key(name)).await
+    if place.sites.names().len() < 2 {
+        return place.sites.compare(|_| false).await;
+    }
+    let retained = Retained::read(&place.sites, &place.seal).await?;
+    place.sites.compare(|name| retained.has(name)).await
 }

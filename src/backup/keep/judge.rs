@@ -15,7 +15,7 @@ use crate::base::manifest::Manifest;
 use crate::base::{Backups, Summary};
 use crate::log::{Reach, now};
 use crate::restore::{Target, choose};
-use crate::trial::{self, Trial};
+use crate::trial::Verification;
 use crate::{Error, Sites};
 
 /// A restore that could not be tried is not tried again before that.
@@ -41,6 +41,8 @@ pub(super) struct SurveyRequest {
     is_primary: bool,
     /// Tablespaces that the newest backup should contain.
     tablespaces: BTreeSet<u32>,
+    /// The records of the previous survey, which are not downloaded again.
+    verification: Verification,
 }
 
 /// Names of all backups and test restores. A survey is needed when they change.
@@ -53,7 +55,7 @@ pub(super) async fn list_records(sites: Sites) -> Result<Vec<String>, Error> {
 /// What the sites say.
 pub(super) struct Survey {
     backups: Backups,
-    trials: Vec<Trial>,
+    verification: Verification,
     reach: Option<Reach>,
     key_exported: bool,
     /// When another member has said that it takes a backup.
@@ -83,11 +85,13 @@ impl Survey {
             let has = |oid| manifest.list.tablespaces.contains_key(oid);
             lacks_tablespace = !request.tablespaces.iter().all(has);
         }
+        let mut verification = request.verification;
+        verification.refresh(&place.sites, &place.seal).await?;
         Ok(Self {
             records,
             lacks_tablespace,
             backups,
-            trials: trial::read(&place.sites, &place.seal).await?,
+            verification,
             reach: there.reach().await?,
             key_exported: place.keys.are_exported(&there.sites).await?,
             taking: Work::Backup.of_others(&request.member, &place.sites).await?,
@@ -103,7 +107,7 @@ impl Keeper {
         // One backup per tablespace is enough: manifests do not list those inside the data directory.
         let tablespaces = all.filter(|oid| !self.backed_up_tablespaces.contains(oid));
         let (member, tablespaces) = (self.member.name.clone(), tablespaces.copied().collect());
-        SurveyRequest { member, is_primary, tablespaces }
+        SurveyRequest { member, is_primary, tablespaces, verification: self.verification.clone() }
     }
 
     /// Collects a finished backup or test restore. Returns whether a survey may start: not during a backup.
@@ -154,8 +158,8 @@ impl Keeper {
                 return None;
             }
         };
-        let Survey { backups, trials, reach, key_exported, taking, trying, .. } = survey;
-        self.records = survey.records;
+        let Survey { backups, verification, reach, key_exported, taking, trying, .. } = survey;
+        (self.records, self.verification) = (survey.records, verification);
         let base = backups.newest().map(|base| Base { ended: base.ended, bytes: base.data_bytes });
         if self.note.coverage.base != base {
             self.failed = None;
@@ -164,10 +168,12 @@ impl Keeper {
         self.lasting.extend(self.failed.as_ref().map(|failure| failure.message.clone()));
         self.lasting.extend(backups.newest().and_then(Summary::damage));
         let reach = reach?;
-        let window =
-            choose(&backups.readable, &reach, &Target::Latest).ok().map(|found| found.window);
-        let newest = backups.newest().filter(|_| window.is_some());
-        let verdict = trial::judge(&trials, newest, self.plan.verify);
+        // Damage that ends the WAL early, or that a backup cannot do without, calls for a new backup.
+        let usable = self.verification.usable(&backups.readable, &reach);
+        let found = choose(&usable, &reach, &Target::Latest).ok().filter(|_| !reach.is_cut);
+        let window = found.map(|found| found.window);
+        let newest = backups.newest().filter(|newest| window.is_some() && usable.contains(newest));
+        let verdict = self.verification.judge(newest, self.plan.verify);
         let coverage = &mut self.note.coverage;
         coverage.looked = now();
         coverage.from = window.map(|window| window.times.0);
@@ -177,7 +183,7 @@ impl Keeper {
             coverage.base = base;
             place.sites.doubt();
         }
-        coverage.verified = verdict.verified.as_ref().map(|(_, at)| *at);
+        self.verification.describe(coverage);
         coverage.key_exported = Some(key_exported);
         let newest = newest.filter(|_| !verdict.anew);
         if newest.is_some() {
@@ -190,6 +196,7 @@ impl Keeper {
         };
         if turn == Turn::Primary {
             self.lasting.extend(verdict.damage.clone());
+            self.lasting.extend(self.verification.problems(now()));
         }
         // A standby's backup can end in WAL that the primary uploads only when it hears of the backup.
         let awaits_wal = |backup: &Summary| {

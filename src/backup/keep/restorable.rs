@@ -1,9 +1,15 @@
 //! The WAL ranges and backups of a cluster that a restore can use.
 
+mod catalog;
+mod timeline;
+
 use std::collections::BTreeSet;
 
 use quorate_domain::types::Timeline;
 
+pub(crate) use self::catalog::KnownDamage;
+pub use self::catalog::{Catalog, RangeEnd, RestorableRange, RestorePlan, Unreachable};
+pub use self::timeline::TimelineInfo;
 use super::Place;
 use crate::log::{self, Reach};
 use crate::{Error, retention, trial};

@@ -61,6 +61,7 @@ async fn tidy(
     sleep(FIRST).await;
     loop {
         let done = retention::tidy(&place.sites, &place.seal, &rules, now()).await;
+        place.sites.sweep().await;
         let problem =
             done.as_ref().err().map(|error| format!("old backups do not expire: {error}"));
         report.send_replace(problem);
@@ -79,7 +80,7 @@ async fn tidy(
 
 #[cfg(test)]
 mod tests {
-    use quorate_domain::types::{Lsn, Timeline, WallMillis};
+    use quorate_domain::types::WallMillis;
 
     use super::*;
     use crate::retention::tests_of_days::one_day;
@@ -93,15 +94,7 @@ mod tests {
         for day in 1..=3 {
             ids.push(one_day(&place.sites, &place.seal, day).await);
         }
-        let trial = Trial {
-            backup: ids[0].clone(),
-            member: "a".to_owned(),
-            began: WallMillis(1),
-            ended: WallMillis(2),
-            until: (Timeline(1), Lsn(7)),
-            checked: Vec::new(),
-            damage: None,
-        };
+        let trial = Trial::passed(&ids[0], WallMillis(2));
         trial.create(&place.sites, &place.seal).await.unwrap();
         let tidier = Tidier::begin(place.clone(), Rules::default());
         sleep(FIRST + TIDY / 2).await;

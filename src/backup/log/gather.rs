@@ -3,12 +3,16 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
 
+use quorate_domain::calendar;
 use quorate_domain::types::{Lsn, Timeline, WallMillis};
 use quorate_postgres::history::{self, History};
 use quorate_postgres::wal::Segment;
+use tokio::sync::Semaphore;
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use super::piece::{FOLDER_BYTES, LOG, Piece, below, chain, folder};
@@ -20,6 +24,8 @@ use crate::{Error, Seal, Sites};
 const AHEAD: u64 = 4;
 /// How often pieces are looked for anew: one that was replaced by a larger one after the list was made is gone.
 const LOOKS: usize = 3;
+/// Limit for the decompressed WAL that is in memory while segments are prefetched.
+const MEMORY_MB: u64 = 32;
 
 /// Gives a recovery the log of one lineage, and no other.
 #[derive(Debug)]
@@ -27,8 +33,60 @@ pub struct Gatherer {
     way: Way,
     /// A directory of its own, for files that were not asked for yet.
     spool: PathBuf,
-    ahead: BTreeMap<String, JoinHandle<Result<Option<Lsn>, Error>>>,
+    ahead: BTreeMap<String, JoinHandle<Result<Fetched, Error>>>,
     open: Option<Open>,
+    /// The upload time of the newest object that the recovery has received.
+    delivered: Option<WallMillis>,
+}
+
+/// The place at which damage has ended the WAL of a recovery.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct WalDamage {
+    /// The first position that the recovery did not receive.
+    pub at: Lsn,
+    /// The upload time of the last object before it.
+    pub until: Option<WallMillis>,
+    /// The damaged objects; empty for a gap.
+    pub objects: Vec<Piece>,
+    /// What is wrong.
+    pub why: String,
+}
+
+impl WalDamage {
+    /// The warning for a restore without a target that has ended here.
+    pub fn note(&self) -> String {
+        let after = self.until.map_or_else(|| self.at.to_string(), |at| calendar::second(at.0));
+        format!(
+            "WARNING: the WAL has a gap from {} on ({}). This restore ends there, and LACKS WHAT WAS COMMITTED AFTER \
+             {after}, or some time before that",
+            self.at, self.why
+        )
+    }
+}
+
+/// Tells the caller of [`Gatherer::stop_at_damage`] whether the WAL was ended early.
+#[derive(Debug, Clone, Default)]
+pub struct DamageStop(Arc<Mutex<Option<WalDamage>>>);
+
+impl DamageStop {
+    /// The damage at which the WAL that the recovery received ends.
+    pub fn get(&self) -> Option<WalDamage> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn set(&self, damage: WalDamage) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(damage);
+    }
+}
+
+/// The result of writing a segment file.
+#[derive(Debug, Default)]
+struct Fetched {
+    /// The end of the WAL in the file; `None` if there is none.
+    until: Option<Lsn>,
+    /// The upload time of its last object.
+    time: Option<WallMillis>,
+    damage: Option<WalDamage>,
 }
 
 /// The segment that is still being written, as far as it was given to a standby.
@@ -47,6 +105,10 @@ struct Way {
     segment_bytes: u64,
     /// Nothing behind it is read.
     cut: Lsn,
+    /// Set if damage ends the WAL instead of failing the recovery.
+    stop: Option<DamageStop>,
+    /// Megabytes of WAL that the fetches may hold in memory together.
+    memory: Arc<Semaphore>,
 }
 
 impl Gatherer {
@@ -61,9 +123,20 @@ impl Gatherer {
         segment_bytes: u64,
         spool: PathBuf,
     ) -> Result<Self, Error> {
-        let history = super::ancestry(&sites, timeline).await?;
-        let way = Way { sites, seal, history, segment_bytes, cut: Lsn(u64::MAX) };
-        Ok(Self { way, spool, ahead: BTreeMap::new(), open: None })
+        let history = super::usable_ancestry(&sites, &seal, timeline).await?;
+        let memory = Arc::new(Semaphore::new(MEMORY_MB as usize));
+        let way =
+            Way { sites, seal, history, segment_bytes, cut: Lsn(u64::MAX), stop: None, memory };
+        Ok(Self { way, spool, ahead: BTreeMap::new(), open: None, delivered: None })
+    }
+
+    /// Ends the WAL before an object that is damaged or missing in all repositories, so that a target
+    /// before it is still reached. PostgreSQL cannot tell that from the real end: the caller has to
+    /// look at `stop` afterwards, and warn or refuse.
+    #[must_use]
+    pub fn stop_at_damage(mut self, stop: &DamageStop) -> Self {
+        self.way.stop = Some(stop.clone());
+        self
     }
 
     /// The same for a log that is taken to end at a gap: see [`super::Reach::cut`].
@@ -101,8 +174,8 @@ impl Gatherer {
             copied.map(drop).map_err(|error| spool_error(to, &error))
         };
         if let Some(open) = self.open.as_mut().filter(|open| open.segment == segment) {
-            let until = self.way.extend(segment, &open.path, open.until, false).await?;
-            let Some(until) = until else { return Ok(None) };
+            let fetched = self.way.extend(segment, &open.path, open.until, false).await?;
+            let Some(until) = fetched.until else { return Ok(None) };
             open.until = until;
             copy(&open.path, &path).await?;
             return Ok(Some(path));
@@ -129,9 +202,7 @@ impl Gatherer {
     async fn take(&mut self, name: &str) -> Result<Option<(PathBuf, Lsn)>, Error> {
         let path = self.spool.join(name);
         if let Some(timeline) = history::parse_file_name(name) {
-            let Some(text) = super::history_text(&self.way.sites, timeline).await? else {
-                return Ok(None);
-            };
+            let Some(text) = self.way.history_file(timeline).await? else { return Ok(None) };
             tokio::fs::write(&path, text).await.map_err(|error| spool_error(&path, &error))?;
             return Ok(Some((path, Lsn(0))));
         }
@@ -153,21 +224,49 @@ impl Gatherer {
             fetched.await.map_err(|error| Error::Refused(format!("a task failed: {error}")))?;
         // By now there may be more of it than when it was fetched ahead.
         let whole = segment.start(self.way.segment_bytes).0 + self.way.segment_bytes;
-        if was_ahead && !matches!(fetched, Ok(Some(until)) if until.0 >= whole) {
+        if was_ahead
+            && !matches!(fetched, Ok(Fetched { until: Some(until), .. }) if until.0 >= whole)
+        {
             fetched = self.way.fetch(segment, &path).await;
         }
-        if !matches!(fetched, Ok(Some(_))) {
+        if !matches!(fetched, Ok(Fetched { until: Some(_), damage: None, .. })) {
             // What comes behind it may be there by the time that it is asked for.
             self.ahead.retain(|_, task| {
                 task.abort();
                 false
             });
         }
-        Ok(fetched?.map(|until| (path, until)))
+        let Fetched { until, time, damage } = fetched?;
+        self.delivered = self.delivered.max(time);
+        if let Some((damage, stop)) = damage.zip(self.way.stop.as_ref()) {
+            self.way.cut = damage.at;
+            stop.set(WalDamage { until: self.delivered, ..damage });
+        }
+        Ok(until.map(|until| (path, until)))
     }
 }
 
 impl Way {
+    /// The history file of a timeline. Those of the lineage follow from its own history, so their
+    /// objects are not needed.
+    async fn history_file(&self, timeline: Timeline) -> Result<Option<Vec<u8>>, Error> {
+        // PostgreSQL needs a file for the target timeline, and accepts one without entries.
+        const UNKNOWN: &[u8] = b"# the ancestors of this timeline are unknown\n";
+        let all = &self.history.entries;
+        let own = (timeline == self.history.timeline).then_some(all.len());
+        match all.iter().position(|entry| entry.timeline == timeline).or(own) {
+            Some(count @ 1..) => {
+                Ok(Some(History { timeline, entries: all[..count].to_vec() }.render().into()))
+            }
+            _ if own.is_some() && timeline > Timeline(1) => Ok(Some(UNKNOWN.to_vec())),
+            // Of other timelines PostgreSQL only wants to know whether they exist.
+            _ => match super::history_text(&self.sites, timeline).await {
+                Err(Error::Damaged { .. }) => Ok(Some(UNKNOWN.to_vec())),
+                text => Ok(text?.map(Vec::from)),
+            },
+        }
+    }
+
     /// The timeline by which PostgreSQL asks for a segment first: the newest that had begun there.
     fn asked_for(&self, number: u64) -> Timeline {
         self.history.timeline_of_segment(number, self.segment_bytes)
@@ -209,7 +308,7 @@ impl Way {
     }
 
     /// Writes a segment to a file, and zeros where its log ends. Up to where there is any of it.
-    async fn fetch(&self, segment: Segment, path: &Path) -> Result<Option<Lsn>, Error> {
+    async fn fetch(&self, segment: Segment, path: &Path) -> Result<Fetched, Error> {
         let start = segment.start(self.segment_bytes);
         self.extend(segment, path, start, true).await
     }
@@ -222,63 +321,109 @@ impl Way {
         path: &Path,
         from: Lsn,
         looked: bool,
-    ) -> Result<Option<Lsn>, Error> {
-        let Some(cut) = self.end(segment.timeline) else { return Ok(None) };
+    ) -> Result<Fetched, Error> {
+        let Some(cut) = self.end(segment.timeline) else { return Ok(Fetched::default()) };
         let start = segment.start(self.segment_bytes);
         let end = Lsn(start.0 + self.segment_bytes).min(cut).min(self.cut);
-        if end <= from {
-            return Ok(None);
-        }
-        for look in 1.. {
-            let pieces = super::pieces(&self.sites, &folder(segment.timeline, start)).await?;
-            let chain = chain(&pieces, from, end);
-            let reached = chain.last().map_or(from, |(_, range)| range.end);
-            if reached < end
-                && looked
-                && let Some(behind) = self.behind(segment.timeline, &pieces, reached, cut).await?
-            {
-                return Err(Error::Refused(format!(
-                    "the sites have no log from {reached} to {behind} of timeline {}: restore to a time before it, \
-                     or from a backup behind it",
-                    segment.timeline
-                )));
+        let (mut fetched, mut at) = (Fetched::default(), from);
+        // Unreadable objects, with the reason. Others may overlap them.
+        let (mut damaged, mut looks) = (Vec::<(Piece, Error)>::new(), 0);
+        'list: while at < end {
+            let mut pieces = super::pieces(&self.sites, &folder(segment.timeline, start)).await?;
+            pieces.retain(|piece| damaged.iter().all(|(bad, _)| bad != piece));
+            let mut links = owned(chain(&pieces, at, end));
+            if links.is_empty() && damaged.iter().any(|(bad, _)| bad.to > at) {
+                links = self.links_of_parent(segment, at..end, &damaged).await?;
             }
-            if chain.is_empty() {
-                return Ok(None);
+            let is_exhausted = links.is_empty();
+            for (piece, range) in links {
+                let megabytes = (piece.bytes() >> 20).clamp(1, MEMORY_MB) as u32;
+                let _permit = self.memory.acquire_many(megabytes).await;
+                match read(&self.sites, &self.seal, &piece).await {
+                    Ok(Some((time, wal))) => {
+                        self.write(path, start, &piece, wal, range.clone()).await?;
+                        (at, fetched.until, fetched.time) =
+                            (range.end, Some(range.end), Some(time));
+                        continue;
+                    }
+                    Ok(None) if looks < LOOKS => looks += 1,
+                    Ok(None) => {
+                        let why = "it is listed but missing".to_owned();
+                        damaged.push((piece.clone(), Error::Damaged { name: piece.name(), why }));
+                    }
+                    Err(error @ Error::Damaged { .. }) => damaged.push((piece, error)),
+                    Err(error) => return Err(error),
+                }
+                continue 'list;
             }
-            let mut options = File::options();
-            options.write(true).create(true).truncate(from == start);
-            let file = options.open(path).and_then(|file| {
-                file.set_len(self.segment_bytes)?;
-                Ok(std::sync::Arc::new(file))
-            });
-            let file = file.map_err(|error| spool_error(path, &error))?;
-            let mut whole = true;
-            for (piece, range) in chain {
-                let Some((_, log)) = read(&self.sites, &self.seal, piece).await? else {
-                    whole = false;
-                    break;
-                };
-                let (file, offset) = (std::sync::Arc::clone(&file), range.start.0 - start.0);
-                let (first, last) = (range.start.0 - piece.from.0, range.end.0 - piece.from.0);
-                let write = spawn_blocking(move || {
-                    let index = |n: u64| usize::try_from(n).unwrap_or(usize::MAX);
-                    let log = log.get(index(first)..index(last)).unwrap_or_default();
-                    file.write_all_at(log, offset)
-                });
-                let written = write.await.map_err(|error| Error::Refused(error.to_string()))?;
-                written.map_err(|error| spool_error(path, &error))?;
-            }
-            if whole {
-                return Ok(Some(reached));
-            }
-            if look == LOOKS {
+            if at == end {
                 break;
             }
+            let objects: Vec<_> = damaged.iter().map(|(piece, _)| piece.clone()).collect();
+            let error = match damaged.iter().position(|(bad, _)| bad.to > at) {
+                Some(_) if !is_exhausted => continue,
+                Some(index) => damaged.swap_remove(index).1,
+                None if !looked => break,
+                None => match self.behind(segment.timeline, &pieces, at, cut).await? {
+                    Some(behind) => Error::Refused(format!(
+                        "the sites have no log from {at} to {behind} of timeline {}: restore to a time before it, \
+                         or from a backup behind it",
+                        segment.timeline
+                    )),
+                    None => break,
+                },
+            };
+            if self.stop.is_none() {
+                return Err(error);
+            }
+            fetched.damage = Some(WalDamage { at, until: None, objects, why: error.to_string() });
+            break;
         }
-        let name = folder(segment.timeline, start);
-        Err(Error::Damaged { name, why: "its list names what is not there".to_owned() })
+        Ok(fetched)
     }
+
+    /// The first segment of a timeline repeats its parent's WAL up to the switch, so the parent's
+    /// objects can replace a damaged one there.
+    async fn links_of_parent(
+        &self,
+        segment: Segment,
+        wanted: Range<Lsn>,
+        damaged: &[(Piece, Error)],
+    ) -> Result<Vec<(Piece, Range<Lsn>)>, Error> {
+        let mut ancestors = self.history.entries.iter().filter(|e| e.timeline < segment.timeline);
+        let Some(parent) = ancestors.find(|entry| entry.end > wanted.start) else {
+            return Ok(Vec::new());
+        };
+        let mut pieces = super::pieces(&self.sites, &folder(parent.timeline, wanted.start)).await?;
+        pieces.retain(|piece| damaged.iter().all(|(bad, _)| bad != piece));
+        Ok(owned(chain(&pieces, wanted.start, wanted.end.min(parent.end))))
+    }
+
+    /// Writes a range of an object's WAL into the file of the segment that begins at `start`.
+    async fn write(
+        &self,
+        path: &Path,
+        start: Lsn,
+        piece: &Piece,
+        wal: Vec<u8>,
+        range: Range<Lsn>,
+    ) -> Result<(), Error> {
+        let (file, bytes, first) = (path.to_owned(), self.segment_bytes, piece.from);
+        let write = spawn_blocking(move || {
+            let mut options = File::options();
+            let file =
+                options.write(true).create(true).truncate(range.start == start).open(file)?;
+            file.set_len(bytes)?;
+            let offset = |lsn: Lsn| (lsn.0 - first.0) as usize;
+            file.write_all_at(&wal[offset(range.start)..offset(range.end)], range.start.0 - start.0)
+        });
+        let written = write.await.map_err(|error| Error::Refused(error.to_string()))?;
+        written.map_err(|error| spool_error(path, &error))
+    }
+}
+
+fn owned(links: Vec<(&Piece, Range<Lsn>)>) -> Vec<(Piece, Range<Lsn>)> {
+    links.into_iter().map(|(piece, range)| (piece.clone(), range)).collect()
 }
 
 fn spool_error(path: &Path, error: &io::Error) -> Error {
@@ -291,12 +436,24 @@ pub(super) async fn read(
     seal: &Seal,
     piece: &Piece,
 ) -> Result<Option<(WallMillis, Vec<u8>)>, Error> {
+    sites.read_as(&piece.name(), None, |sealed| open_piece(seal, piece, &sealed)).await
+}
+
+/// Authenticates a WAL object, and returns its upload time and its WAL.
+pub(crate) fn open_piece(
+    seal: &Seal,
+    piece: &Piece,
+    sealed: &[u8],
+) -> Result<(WallMillis, Vec<u8>), Error> {
     let name = piece.name();
     let length = TIME_BYTES + usize::try_from(piece.bytes()).unwrap_or(usize::MAX / 2);
-    let Some(mut content) = sites.open_sealed(seal, &name, length).await? else { return Ok(None) };
+    let mut content = seal.open(&name, sealed, length)?;
     let time = content.first_chunk::<TIME_BYTES>().map(|time| u64::from_be_bytes(*time));
     match time.filter(|_| content.len() == length) {
-        Some(time) => Ok(Some((WallMillis(time), content.split_off(TIME_BYTES)))),
+        Some(time) => {
+            content.drain(..TIME_BYTES);
+            Ok((WallMillis(time), content))
+        }
         None => Err(Error::Damaged { name, why: "it is too short".to_owned() }),
     }
 }

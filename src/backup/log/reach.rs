@@ -1,14 +1,27 @@
 //! How far the sites have the log that leads to a timeline, and where it has gaps.
 
+mod fork;
+mod record;
+
 use std::collections::BTreeMap;
 
 use quorate_domain::lineage::Lineage;
 use quorate_domain::types::{Lsn, Timeline, WallMillis};
+use quorate_postgres::history::History;
 
+pub use self::fork::usable_ancestry;
+pub(crate) use self::fork::{Search, first_time, time_before};
+pub(crate) use self::record::segment_bytes;
 use super::gather::read;
-use super::piece::{LOG, Piece};
+use super::piece::{LOG, Piece, folder};
 use crate::mutant::{Mutant, without};
 use crate::{Error, Seal, Sites};
+
+/// The folder of all WAL objects.
+pub(crate) const WAL_FOLDER: &str = LOG;
+/// Maximum number of unreadable objects that are skipped. Without it a missing encryption key
+/// would have all WAL downloaded.
+const UNREADABLE_MAX: usize = 256;
 
 /// Some of the log of a timeline and its ancestors, without a gap.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -21,7 +34,7 @@ pub struct Reach {
     pub to: Lsn,
     /// When the last of it was written, at the latest.
     pub until: WallMillis,
-    /// Whether it ends at a gap: the cluster has written more, and the sites lack the next of that.
+    /// Whether it ends at a gap: the cluster has written more, but the next object is missing or damaged.
     pub is_cut: bool,
 }
 
@@ -35,10 +48,20 @@ struct Run {
 
 /// What pieces have, in whatever order they come, by where each run begins. It has an entry for each gap, and none for
 /// each piece: there may be a million.
-#[derive(Debug, Default)]
-struct Runs(BTreeMap<Lsn, Run>);
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Runs(BTreeMap<Lsn, Run>);
 
 impl Runs {
+    /// Adds an object of the same timeline.
+    pub(crate) fn insert(&mut self, piece: &Piece) {
+        self.add(piece.from, Run { to: piece.to, last: piece.clone() });
+    }
+
+    /// Whether the objects added so far contain all WAL of this one.
+    pub(crate) fn covers(&self, piece: &Piece) -> bool {
+        self.0.range(..=piece.from).next_back().is_some_and(|(_, run)| run.to >= piece.to)
+    }
+
     fn add(&mut self, mut from: Lsn, mut run: Run) {
         while from < run.to
             && let Some((&begin, other)) = self.0.range(..=run.to).next_back()
@@ -69,7 +92,7 @@ impl Reach {
     /// The log that leads to the end of a timeline: as much of it as has no gap before that. `None` if there is none.
     ///
     /// # Errors
-    /// Not every site answers, or something there is damaged.
+    /// Not every repository responds, or very many objects at the end are unreadable.
     pub async fn of(sites: &Sites, seal: &Seal, timeline: Timeline) -> Result<Option<Self>, Error> {
         Ok(Self::newest(sites, seal, timeline, 1).await?.pop())
     }
@@ -88,43 +111,143 @@ impl Reach {
         timeline: Timeline,
         most: usize,
     ) -> Result<Vec<Self>, Error> {
-        let lineage = super::ancestry(sites, timeline).await?.lineage();
-        let (mut runs, mut end) = (Runs::default(), Lsn(u64::MAX));
+        let history = usable_ancestry(sites, seal, timeline).await?;
+        WalIndex::new(sites, seal).reaches(&history, most).await
+    }
+}
+
+/// The WAL of one timeline before some position, according to the listing.
+#[derive(Debug, Clone, Default)]
+struct Listed {
+    /// The ranges without the objects known to be unreadable.
+    runs: Runs,
+    /// The end of the last object, readable or not.
+    end: Lsn,
+}
+
+/// Computes the contiguous WAL ranges of timelines, and shares the listings between them.
+///
+/// Only the last object of each range is read. A damaged one there shortens the range.
+#[derive(Debug)]
+pub(crate) struct WalIndex<'a> {
+    sites: &'a Sites,
+    seal: &'a Seal,
+    /// Objects that no repository can supply, each with the reason.
+    pub(crate) unreadable: BTreeMap<String, String>,
+    listed: BTreeMap<(Timeline, Lsn), Listed>,
+    times: BTreeMap<Piece, WallMillis>,
+}
+
+impl<'a> WalIndex<'a> {
+    pub(crate) fn new(sites: &'a Sites, seal: &'a Seal) -> Self {
+        let (unreadable, listed, times) = Default::default();
+        Self { sites, seal, unreadable, listed, times }
+    }
+
+    /// The upload time of an object; `None` if it is unreadable, which is remembered.
+    pub(crate) async fn probe(&mut self, piece: &Piece) -> Result<Option<WallMillis>, Error> {
+        if let Some(time) = self.times.get(piece) {
+            return Ok(Some(*time));
+        }
+        let name = piece.name();
+        if self.unreadable.contains_key(&name) {
+            return Ok(None);
+        }
+        let error = match read(self.sites, self.seal, piece).await {
+            Ok(Some((time, _))) => {
+                return Ok(Some(*self.times.entry(piece.clone()).or_insert(time)));
+            }
+            Ok(None) => Error::Damaged { name: name.clone(), why: "it is missing".to_owned() },
+            Err(error @ Error::Damaged { .. }) => error,
+            Err(error) => return Err(error),
+        };
+        if self.unreadable.len() >= UNREADABLE_MAX {
+            return Err(error);
+        }
+        self.unreadable.insert(name, error.to_string());
+        self.listed.clear();
+        Ok(None)
+    }
+
+    async fn list(&mut self, timeline: Timeline, end: Lsn, begin: Lsn) -> Result<Listed, Error> {
+        if let Some(listed) = self.listed.get(&(timeline, end)) {
+            return Ok(listed.clone());
+        }
+        let (prefix, unreadable) = (format!("{LOG}/{:08X}", timeline.0), &self.unreadable);
+        let found = self.sites.fold(&prefix, |listed: &mut Listed, object| {
+            let Some(last) = Piece::parse(&object.name).filter(|piece| piece.from < end) else {
+                return;
+            };
+            listed.end = listed.end.max(last.to.min(end));
+            if !unreadable.contains_key(&object.name) {
+                listed.runs.add(last.from.max(begin), Run { to: last.to.min(end), last });
+            }
+        });
+        let mut all = Listed::default();
+        for listed in found.await? {
+            all.end = all.end.max(listed.end);
+            listed.runs.0.into_iter().for_each(|(from, run)| all.runs.add(from, run));
+        }
+        self.listed.insert((timeline, end), all.clone());
+        Ok(all)
+    }
+
+    /// The WAL along a lineage, as far back as the newest `most` ranges need.
+    async fn compose(&mut self, lineage: &Lineage, most: usize) -> Result<Listed, Error> {
+        let (mut all, mut end) = (Listed::default(), Lsn(u64::MAX));
         for entry in lineage.0.iter().rev() {
             // The first segment of a timeline has the end of its parent, which may be nowhere else.
             let begin = if without(Mutant::EndOfParentNeeded) { entry.start } else { Lsn(0) };
-            let folder = format!("{LOG}/{:08X}", entry.epoch.timeline().0);
-            let found = sites.fold(&folder, |runs: &mut Runs, object| {
-                if let Some(last) = Piece::parse(&object.name) {
-                    runs.add(last.from.max(begin), Run { to: last.to.min(end), last });
-                }
-            });
-            for (from, run) in found.await?.into_iter().flat_map(|found| found.0) {
-                runs.add(from, run);
-            }
+            let listed = self.list(entry.epoch.timeline(), end, begin).await?;
+            all.end = all.end.max(listed.end);
+            listed.runs.0.into_iter().for_each(|(from, run)| all.runs.add(from, run));
             // Ancestors end where it begins: they add nothing to what lies behind a gap after that.
-            if runs.0.is_empty()
-                || runs.0.keys().filter(|from| **from > entry.start).count() >= most
-            {
+            let later = all.runs.0.keys().filter(|from| **from > entry.start).count();
+            if all.end == Lsn(0) || later >= most {
                 break;
             }
             end = entry.start;
         }
-        let mut all = Vec::new();
-        for (from, Run { to, last }) in runs.0.into_iter().rev().take(most) {
-            let is_cut = !all.is_empty();
-            let until = match read(sites, seal, &last).await {
-                Ok(read) => read.map_or(WallMillis(0), |(time, _)| time),
-                // What is wrong before a gap must not stand in the way of what is behind it.
-                Err(Error::Damaged { .. }) if is_cut => WallMillis(0),
-                Err(error) => return Err(error),
-            };
-            let ends_in = if is_cut { last.timeline } else { timeline };
-            let epochs = lineage.0.iter().filter(|entry| entry.epoch.timeline() <= ends_in);
-            let lineage = Lineage(epochs.copied().collect());
-            all.push(Self { lineage, from, to, until, is_cut });
-        }
         Ok(all)
+    }
+
+    /// Reads backward from an unreadable object to a readable one, so that a run of damaged objects
+    /// costs one more listing of the timeline rather than one each.
+    async fn probe_before(&mut self, damaged: &Piece) -> Result<(), Error> {
+        let mut pieces = super::pieces(self.sites, &folder(damaged.timeline, damaged.from)).await?;
+        pieces.retain(|piece| piece.to <= damaged.to);
+        pieces.sort_by_key(|piece| std::cmp::Reverse(piece.to));
+        for piece in &pieces {
+            if self.probe(piece).await?.is_some() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// The newest `most` ranges on the way to a timeline, newest first.
+    pub(crate) async fn reaches(
+        &mut self,
+        history: &History,
+        most: usize,
+    ) -> Result<Vec<Reach>, Error> {
+        let lineage = history.lineage();
+        'compose: loop {
+            let Listed { runs, end } = self.compose(&lineage, most).await?;
+            let mut all = Vec::new();
+            for (from, Run { to, last }) in runs.0.into_iter().rev().take(most) {
+                let Some(until) = self.probe(&last).await? else {
+                    self.probe_before(&last).await?;
+                    continue 'compose;
+                };
+                let is_cut = to < end;
+                let ends_in = if is_cut { last.timeline } else { history.timeline };
+                let epochs = lineage.0.iter().filter(|entry| entry.epoch.timeline() <= ends_in);
+                let lineage = Lineage(epochs.copied().collect());
+                all.push(Reach { lineage, from, to, until, is_cut });
+            }
+            return Ok(all);
+        }
     }
 }
 

@@ -39,7 +39,7 @@ pub struct Choice<'a> {
 pub enum Refusal {
     /// No backup is on the way.
     #[error(
-        "no backup leads into epoch {epoch} with its whole log: take one with `hactl backup now`"
+        "no base backup has all WAL that leads to timeline {epoch}: take one with `hactl backup now`"
     )]
     Nothing {
         /// The epoch to be restored.
@@ -89,7 +89,7 @@ pub fn find<'a, 'r>(
         let epoch = log.first().map_or(0, |reach| reach.timeline().epoch().0);
         match windows.is_empty() {
             true => Refusal::Nothing { epoch },
-            false => Refusal::Outside { target: named(target), windows },
+            false => Refusal::Outside { target: target.describe(), windows },
         }
     })
 }
@@ -153,13 +153,16 @@ fn leads(backup: &Summary, reach: &Reach) -> bool {
         && reach.lineage.relation(epoch, backup.stop) == Relation::Prefix
 }
 
-fn named(target: &Target) -> String {
-    match target {
-        Target::Latest => "the end of the log".to_owned(),
-        Target::Time(at) => recovery::time(*at),
-        Target::Lsn(lsn) => format!("position {lsn}"),
-        Target::Name(name) => format!("restore point {name:?}"),
-        Target::Transaction(id) => format!("transaction {id}"),
+impl Target {
+    /// The target in messages.
+    pub fn describe(&self) -> String {
+        match self {
+            Self::Latest => "the end of the WAL".to_owned(),
+            Self::Time(at) => recovery::time(*at),
+            Self::Lsn(lsn) => format!("position {lsn}"),
+            Self::Name(name) => format!("restore point {name:?}"),
+            Self::Transaction(id) => format!("transaction {id}"),
+        }
     }
 }
 

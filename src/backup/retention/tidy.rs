@@ -76,7 +76,7 @@ pub async fn evaluate(
     }
     let mut lineage = Lineage::new();
     for timeline in log::timelines(sites).await? {
-        let ancestors = log::ancestry(sites, timeline).await?.entries.into_iter();
+        let ancestors = log::usable_ancestry(sites, seal, timeline).await?.entries.into_iter();
         lineage.insert(timeline, ancestors.map(|entry| (entry.timeline, entry.end)).collect());
     }
     let holds = Holds::read(sites, seal).await?;

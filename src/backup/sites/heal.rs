@@ -4,16 +4,38 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use quorate_domain::types::Lsn;
 
 use super::site::Site;
 use super::{Cause, Sites, owner};
 use crate::Error;
+use crate::log::{Piece, SLICE_BYTES};
 use crate::mutant::{Mutant, without};
 
 /// What is in this folder refers to other objects, so that a site gets it after them.
 const LAST: &str = "backup";
 
+/// The greatest length of each object, and the repositories that have that length.
+type Listing = BTreeMap<String, (u64, Vec<usize>)>;
+
 impl Sites {
+    /// Whether a repository has a larger WAL object that contains this one. A repository that may
+    /// not delete keeps the small ones forever.
+    fn has_replacement(&self, all: &Listing, name: &str, at: usize) -> bool {
+        let Some(piece) = Piece::parse(self.short(name)) else { return false };
+        // Names sort by position, and no object crosses a slice boundary.
+        let from = Lsn(piece.from.0 - piece.from.0 % SLICE_BYTES);
+        let first = self.full(&Piece { from, to: from, ..piece.clone() }.name());
+        let candidates = all
+            .range(first..)
+            .filter_map(|(name, (_, having))| Some((Piece::parse(self.short(name))?, having)));
+        let mut candidates = candidates
+            .take_while(|(other, _)| other.timeline == piece.timeline && other.from <= piece.from);
+        candidates.any(|(other, having)| {
+            other.to >= piece.to && other.bytes() > piece.bytes() && having.contains(&at)
+        })
+    }
+
     /// Whether a site may lack more than is remembered. [`Sites::compare`] finds out.
     pub fn may_differ(&self) -> bool {
         self.sites.iter().any(|site| site.lacking_count().1)
@@ -40,7 +62,7 @@ impl Sites {
         for folder in folders {
             let folder = &self.full(&folder);
             // The longest length of each, and which sites have that.
-            let mut all: BTreeMap<String, (u64, Vec<usize>)> = BTreeMap::new();
+            let mut all = Listing::new();
             let lists = join_all(self.sites.iter().map(|site| site.list(folder, ""))).await;
             for (at, list) in lists.into_iter().enumerate() {
                 for object in list.map_err(|trouble| Self::failed(&self.sites[at], &trouble))? {
@@ -54,13 +76,16 @@ impl Sites {
                     }
                 }
             }
-            for (name, (_, having)) in all {
-                let is_wanted = wanted(self.short(&name)) || without(Mutant::RemovedComesBack);
+            for (name, (_, having)) in &all {
+                let is_wanted = wanted(self.short(name)) || without(Mutant::RemovedComesBack);
                 if having.len() < self.sites.len() && is_wanted && !without(Mutant::NothingCompared)
                 {
                     let lacks =
                         self.sites.iter().enumerate().filter(|(at, _)| !having.contains(at));
-                    lacks.for_each(|(_, site)| site.lacks(&name, false));
+                    for (_, site) in lacks.filter(|(at, _)| !self.has_replacement(&all, name, *at))
+                    {
+                        site.lacks(name, false);
+                    }
                 }
             }
         }
@@ -73,8 +98,25 @@ impl Sites {
     /// # Errors
     /// A site refuses what it lacks. The others have got theirs.
     pub async fn catch_up(&self) -> Result<usize, Error> {
+        self.catch_up_with(|_, _| true).await
+    }
+
+    /// Like [`Sites::catch_up`], but copies only content that `is_intact` accepts for its name. A
+    /// read proves only the bytes that it asked for, and the source may be damaged elsewhere.
+    ///
+    /// # Errors
+    /// As with [`Sites::catch_up`].
+    pub async fn catch_up_with(
+        &self,
+        is_intact: impl Fn(&str, &[u8]) -> bool,
+    ) -> Result<usize, Error> {
         let (mut copied, mut failed) = (0, None);
-        for (at, site) in self.sites.iter().enumerate().filter(|(_, site)| !site.rests()) {
+        for (at, site) in self
+            .sites
+            .iter()
+            .enumerate()
+            .filter(|(_, site)| !site.rests() && self.rejected(site).is_none())
+        {
             let mut lacking = site.lacking();
             lacking.sort_by_key(|(name, _)| name.rsplit('/').nth(1) == Some(LAST));
             if lacking.is_empty() && site.is_late() {
@@ -82,7 +124,7 @@ impl Sites {
                 drop(site.get(&self.full(owner::NAME), None).await);
             }
             for (name, damaged) in lacking {
-                match self.copy(at, &name, damaged).await {
+                match self.copy(at, &name, damaged, &is_intact).await {
                     Ok(done) => copied += usize::from(done),
                     // A piece of the log that was sent twice is sealed twice. Nothing mends that.
                     Err(error @ Error::Taken { .. }) => {
@@ -100,10 +142,16 @@ impl Sites {
         failed.map_or(Ok(copied), Err)
     }
 
-    /// Copies one object to a site. False where no other has it: then it has been removed.
-    async fn copy(&self, at: usize, name: &str, damaged: bool) -> Result<bool, Error> {
+    /// Copies one object to a repository. False if no other has it intact: it was removed, or is left to a check.
+    async fn copy(
+        &self,
+        at: usize,
+        name: &str,
+        damaged: bool,
+        is_intact: &impl Fn(&str, &[u8]) -> bool,
+    ) -> Result<bool, Error> {
         let to = &self.sites[at];
-        let Some(content) = self.elsewhere(to, name).await? else {
+        let Some(content) = self.elsewhere(to, name, is_intact).await? else {
             to.lacks_no_more(name);
             return Ok(false);
         };
@@ -124,13 +172,20 @@ impl Sites {
         }
     }
 
-    /// An object as another site has it; `None` if all others say that they have none.
-    async fn elsewhere(&self, site: &Site, name: &str) -> Result<Option<Bytes>, Error> {
+    /// Another repository's intact copy of an object; `None` if all respond and none has one.
+    async fn elsewhere(
+        &self,
+        site: &Site,
+        name: &str,
+        is_intact: &impl Fn(&str, &[u8]) -> bool,
+    ) -> Result<Option<Bytes>, Error> {
         let mut failed = None;
         for other in self.sites.iter().filter(|other| !std::ptr::eq(*other, site)) {
             match other.get(name, None).await {
-                Ok(Some(content)) => return Ok(Some(content)),
-                Ok(None) => {}
+                Ok(Some(content)) if is_intact(self.short(name), &content) => {
+                    return Ok(Some(content));
+                }
+                Ok(_) => {}
                 Err(trouble) => failed = Some(Self::failed(other, &trouble)),
             }
         }

@@ -74,6 +74,20 @@ impl Sites {
         Ok(Self { read_only: true, ..one })
     }
 
+    /// The same prefix and keys on the repositories of `all`, for a caller that has opened only the
+    /// reachable ones.
+    ///
+    /// # Errors
+    /// Their settings are invalid.
+    pub fn widened(&self, all: &Self) -> Result<Self, Error> {
+        self.subset(&all.sites.iter().map(|site| site.place().clone()).collect::<Vec<_>>())
+    }
+
+    /// Whether this is the prefix under which `owner` keeps its backups.
+    pub(crate) fn is_prefix_of(&self, owner: &super::Owner) -> bool {
+        self.base == format!("{}/{}", owner.cluster, owner.system)
+    }
+
     /// Whether writes are refused: see [`Sites::only`].
     pub fn is_read_only(&self) -> bool {
         self.read_only
@@ -147,7 +161,6 @@ impl Sites {
     }
 
     /// One repository's copy of an object; `None` if it has none.
-    #[allow(dead_code)]
     pub(crate) async fn read_copy(&self, index: usize, name: &str) -> Result<Option<Bytes>, Error> {
         let (site, name) = (&self.sites[index], self.full(name));
         let mut tries = Tries::new(self.patience);
@@ -165,7 +178,6 @@ impl Sites {
     }
 
     /// Overwrites one repository's copy of an object with validated content, and reads it back.
-    #[allow(dead_code)]
     pub(crate) async fn repair_copy(
         &self,
         index: usize,

@@ -1,35 +1,68 @@
 //! `hactl backup list`: the base backups, and the times that can be restored.
 
-use quorate_backup::base::{Backups, Summary};
-use quorate_backup::restore::windows;
-use quorate_backup::trial::{self, Trial};
+use quorate_backup::base::Summary;
+use quorate_backup::check::{Report, RepositoryReport, TimeRange};
+use quorate_backup::keep::{Catalog, Place, RangeEnd};
+use quorate_backup::trial::Trial;
 use serde::Serialize;
 
+use super::timelines::{self, State, TimelineRow};
 use super::{Known, failed};
 use crate::cli::failure::Failure;
 use crate::cli::output::{self, Format, bytes};
 use crate::cli::table::{Column, Screen, Text, Tone, render};
+use crate::domain::backup::Note;
+use crate::domain::types::Timeline;
+use crate::small_file;
 
-/// What is shown of the backups of a cluster.
+/// The backups of one cluster.
 #[derive(Debug, Serialize)]
 struct Shown {
     cluster: String,
     system: String,
-    /// The first and the last moment that can be restored.
+    /// The unbroken range that extends to the end of the WAL.
     from_unix_ms: Option<u64>,
     to_unix_ms: Option<u64>,
-    /// What else can be, before gaps in the log: the newest first.
-    before_gaps: Vec<Earlier>,
+    /// The other ranges of the current timeline, newest first. Each ends at a gap or at a fork.
+    before_gaps: Vec<TimeRange>,
+    timelines: Vec<TimelineRow>,
     backups: Vec<Summary>,
-    /// The restores that were tried last, the newest last.
+    /// The recent test restores, newest last.
     trials: Vec<Trial>,
+    /// Why manifests and WAL objects cannot be read.
     unreadable: Vec<String>,
+    repositories: Vec<Repository>,
+    /// The last repository check.
+    check: Option<Report>,
+    warnings: Vec<String>,
 }
 
 #[derive(Debug, Serialize)]
-struct Earlier {
-    from_unix_ms: u64,
-    to_unix_ms: u64,
+struct Repository {
+    repository: String,
+    /// The last test restore that proved it.
+    verified_unix_ms: Option<u64>,
+}
+
+impl Known {
+    /// Reads what can be restored. On a node it also notices WAL that was archived and is gone.
+    pub(in crate::cli) async fn catalog(
+        &self,
+        place: &Place,
+        cluster: &str,
+        timeline: Option<Timeline>,
+    ) -> Result<Catalog, Failure> {
+        // Read first: the repositories are listed later, and so have at least this much.
+        let notes = self.node.iter().flat_map(|node| {
+            let members = node.members.iter().filter(|member| member.cluster.as_str() == cluster);
+            members.filter_map(|member| small_file::read(&node.backup_note(member)).ok().flatten())
+        });
+        let archived = notes.filter_map(|text| serde_json::from_str::<Note>(&text).ok()?.log_until);
+        let archived = archived.max();
+        let mut catalog = place.catalog(timeline).await.map_err(failed)?;
+        archived.into_iter().for_each(|mark| catalog.expect_wal(mark));
+        Ok(catalog)
+    }
 }
 
 pub(super) async fn list(
@@ -37,26 +70,32 @@ pub(super) async fn list(
     cluster: Option<&str>,
     format: Format,
 ) -> Result<(), Failure> {
+    let configured = crate::backups::sites(&known.backup).map_err(failed)?.names();
     let mut all = Vec::new();
     for (cluster, system) in known.places(cluster).await? {
         let place = known.open(&cluster, &system).await?;
-        let found = Backups::read(&place.sites, &place.seal).await.map_err(failed)?;
-        let log = place.reaches(None).await.map_err(failed)?;
-        let (earlier, last): (Vec<_>, Vec<_>) =
-            windows(&found.readable, &log).partition(|(_, reach)| reach.is_cut);
-        let window = last.first().map(|(window, _)| *window);
-        let earlier = earlier.iter().map(|(window, _)| window.times);
+        let catalog = known.catalog(&place, &cluster, None).await?;
+        let ranges = catalog.ranges().into_iter().map(TimeRange::from);
+        let (last, before_gaps): (Vec<_>, _) =
+            ranges.partition(|one| one.end == RangeEnd::EndOfWal);
+        let repository = |repository: &String| Repository {
+            verified_unix_ms: catalog.verification.verified(repository).map(|trial| trial.ended.0),
+            repository: repository.clone(),
+        };
+        let manifests = catalog.backups.unreadable.iter().map(ToString::to_string);
         all.push(Shown {
             cluster,
             system,
-            from_unix_ms: window.map(|window| window.times.0.0),
-            to_unix_ms: window.map(|window| window.times.1.0),
-            before_gaps: earlier
-                .map(|(from, to)| Earlier { from_unix_ms: from.0, to_unix_ms: to.0 })
-                .collect(),
-            backups: found.readable,
-            trials: trial::read(&place.sites, &place.seal).await.map_err(failed)?,
-            unreadable: found.unreadable.iter().map(ToString::to_string).collect(),
+            from_unix_ms: last.first().map(|range| range.from_unix_ms),
+            to_unix_ms: last.first().map(|range| range.to_unix_ms),
+            before_gaps,
+            timelines: timelines::rows(&catalog),
+            unreadable: manifests.chain(catalog.damaged_wal.clone()).collect(),
+            repositories: configured.iter().map(repository).collect(),
+            warnings: place.sites.damage_seen(),
+            backups: catalog.backups.readable,
+            trials: catalog.verification.trials,
+            check: catalog.verification.check,
         });
     }
     output::value(format, &all, || match all.is_empty() {
@@ -74,39 +113,81 @@ const COLUMNS: [Column; 6] = [
     Column::new("VERIFIED"),
 ];
 
-/// Whether a backup was restored on trial, and what came of it.
-fn verified(trials: &[Trial], backup: &Summary) -> Text {
-    match trials.iter().rfind(|trial| trial.backup == backup.id) {
-        _ if !backup.is_good() => Text::toned("DAMAGED", Tone::Bad),
+/// The result of the last test restore of a backup.
+fn verified(of: &Shown, backup: &Summary) -> Text {
+    let is_broken =
+        of.check.as_ref().is_some_and(|check| check.broken_backups.contains(&backup.id));
+    match of.trials.iter().rfind(|trial| trial.backup == backup.id) {
+        _ if !backup.is_good() || is_broken => Text::toned("DAMAGED", Tone::Bad),
         None => "-".into(),
-        Some(Trial { damage: None, ended, .. }) => Text::toned(output::time(ended.0), Tone::Good),
-        Some(_) => Text::toned("FAILED", Tone::Bad),
+        Some(Trial { damage: Some(_), .. }) => Text::toned("FAILED", Tone::Bad),
+        Some(Trial { skipped: Some(_), ended, .. }) => {
+            format!("{}, tables not checked", output::time(ended.0)).into()
+        }
+        Some(Trial { ended, .. }) => Text::toned(output::time(ended.0), Tone::Good),
     }
 }
 
+fn span(from: u64, to: u64) -> String {
+    format!("from {} to {}", output::time(from), output::time(to))
+}
+
+/// Restorable ranges in one line.
+pub(super) fn ranges_text(ranges: &[TimeRange]) -> String {
+    let text = |range: &TimeRange| {
+        let end = match range.end {
+            RangeEnd::EndOfWal => "",
+            RangeEnd::Gap => ", where the WAL has a gap",
+            RangeEnd::Fork => ", where an abandoned timeline continues",
+        };
+        span(range.from_unix_ms, range.to_unix_ms) + end
+    };
+    let all: Vec<_> = ranges.iter().map(text).collect();
+    if all.is_empty() { "nothing".to_owned() } else { all.join(", and ") }
+}
+
+fn repository_line(of: &Shown, one: &Repository) -> String {
+    let verified = one.verified_unix_ms.map(output::time);
+    let verified =
+        verified.map_or_else(|| "not verified".to_owned(), |at| format!("verified {at}"));
+    let report = of.check.as_ref().and_then(|check| check.of(&one.repository));
+    let checked = report.map(|report| format!(", checked {}", output::time(report.checked.0)));
+    let found = report.and_then(RepositoryReport::summary).map(|summary| format!("\n{summary}"));
+    let (checked, found) = (checked.unwrap_or_default(), found.unwrap_or_default());
+    format!("repository {}: {verified}{checked}{found}", one.repository)
+}
+
 fn shown(of: &Shown) -> String {
-    let time = output::time;
-    let span = |from, to| format!("from {} to {}", time(from), time(to));
-    let last = of.from_unix_ms.zip(of.to_unix_ms).map(|(from, to)| span(from, to));
-    let earlier = of.before_gaps.iter().map(|one| span(one.from_unix_ms, one.to_unix_ms));
-    let earlier = earlier.map(|span| format!("{span}, where the log has a gap"));
-    let window = match last.into_iter().chain(earlier).reduce(|a, b| format!("{a}, and {b}")) {
-        Some(spans) => format!("can be restored {spans}"),
-        None => "cannot be restored: there is no base backup with its log".to_owned(),
+    let current = of.timelines.iter().find(|timeline| timeline.state == State::Current);
+    let window = match current.map(|timeline| &timeline.restorable[..]) {
+        None | Some([]) => "cannot be restored: there is no base backup with its WAL".to_owned(),
+        Some(ranges) => format!("can be restored {}", ranges_text(ranges)),
     };
     let row = |backup: &Summary| -> Vec<Text> {
         vec![
             backup.id.clone().into(),
-            time(backup.ended.0).into(),
+            output::time(backup.ended.0).into(),
             bytes(backup.data_bytes).into(),
             bytes(backup.new_bytes).into(),
             if backup.standby { "standby" } else { "primary" }.into(),
-            verified(&of.trials, backup),
+            verified(of, backup),
         ]
     };
     let rows: Vec<_> = of.backups.iter().map(row).collect();
     let table = render(&COLUMNS, &rows, Screen::stdout());
-    let wrong = of.backups.iter().filter_map(Summary::damage).chain(of.unreadable.clone());
-    let wrong: String = wrong.map(|why| why + "\n").collect();
-    format!("{} {window} (system {})\n{table}{wrong}", of.cluster, of.system)
+    let abandoned = of.timelines.iter().filter(|timeline| timeline.state == State::Abandoned);
+    let abandoned = abandoned.filter(|timeline| !timeline.restorable.is_empty()).map(|one| {
+        format!("with --timeline {} (abandoned): {}", one.timeline, ranges_text(&one.restorable))
+    });
+    let skipped = of.trials.last().and_then(|trial| trial.skipped.as_ref());
+    let lines = abandoned
+        .chain(of.repositories.iter().map(|one| repository_line(of, one)))
+        .chain(
+            skipped.map(|s| format!("the last test restore did not check the tables: {}", s.why)),
+        )
+        .chain(of.backups.iter().filter_map(Summary::damage))
+        .chain(of.check.as_ref().and_then(Report::loss))
+        .chain(of.unreadable.iter().chain(&of.warnings).cloned());
+    let lines: String = lines.map(|line| line + "\n").collect();
+    format!("{} {window} (system {})\n{table}{lines}", of.cluster, of.system)
 }

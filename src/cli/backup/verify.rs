@@ -1,12 +1,22 @@
 //! `hactl backup verify`: a test restore on this node.
 
+use quorate_backup::check::{Report, RepositoryReport};
 use quorate_backup::keep;
+use quorate_backup::trial::{Selection, Trial};
+use serde::Serialize;
 
 use super::{Known, failed, member, watched};
 use crate::backups;
 use crate::backups::trial::{Ground, Steps};
 use crate::cli::failure::Failure;
 use crate::cli::output::{self, Format};
+
+#[derive(Debug, Serialize)]
+struct Verified<'a> {
+    #[serde(flatten)]
+    trial: &'a Trial,
+    check: &'a Report,
+}
 
 pub(super) async fn verify(
     known: &Known,
@@ -20,30 +30,65 @@ pub(super) async fn verify(
         .filter(|(_, of)| of.name.as_str() == member.name && of.cluster.as_str() == member.cluster);
     let Some((node, settings)) = of.next() else { return Err(failed("the member is gone")) };
     let ground = Ground::of(settings, node, &known.backup);
-    if known.repository.is_some() {
-        return Err(Failure::Usage(
-            "--repository: a test restore reads all repositories".to_owned(),
+    // The result is recorded in all repositories, whichever are read.
+    let sites = backups::sites(&known.backup).map_err(failed)?;
+    let place = keep::place(&member, &sites).await.map_err(failed)?;
+    let selection = match known.repository {
+        Some(index) => Selection::One(index),
+        None if whole => Selection::All,
+        None => Selection::InTurn,
+    };
+    let steps = Steps::default();
+    let tested = backups::trial::verify(&member, &place, &ground, (selection, whole), &steps);
+    let (trial, report) = watched(tested, format, || steps.said()).await.map_err(failed)?;
+    let failure = failure(&trial, &report);
+    output::value(format, &Verified { trial: &trial, check: &report }, || {
+        let found = report.repositories.iter().filter_map(RepositoryReport::summary);
+        let found = found.chain(report.loss());
+        found.chain(result(&trial, failure.is_none())).map(|line| line + "\n").collect()
+    })?;
+    failure.map_or(Ok(()), Err)
+}
+
+/// What was proven, if the restore succeeded.
+fn result(trial: &Trial, is_pass: bool) -> Option<String> {
+    let checked: String = trial.checked.iter().map(|what| format!(", {what}")).collect();
+    let mut proven = format!("all its files, the WAL to {}{checked}", trial.until.1);
+    if !trial.verified_repositories.is_empty() {
+        proven += &format!("; read from {}", trial.verified_repositories.join(" and "));
+    }
+    let backup = &trial.backup;
+    trial.damage.is_none().then(|| match &trial.skipped {
+        Some(skipped) => format!(
+            "backup {backup} was restored ({proven}), but its TABLES WERE NOT CHECKED: {}",
+            skipped.why
+        ),
+        None if is_pass => format!("backup {backup} is good: {proven}"),
+        None => format!("backup {backup} was restored: {proven}"),
+    })
+}
+
+fn failure(trial: &Trial, report: &Report) -> Option<Failure> {
+    let backup = &trial.backup;
+    if let Some(damage) = &trial.damage {
+        return Some(Failure::refused(
+            format!("backup {backup} cannot be trusted: {damage}"),
+            "a full base backup is taken automatically; `hactl backup now` takes it at once",
         ));
     }
-    let place = keep::place(&member, &known.sites).await.map_err(failed)?;
-    let steps = Steps::default();
-    let tried = backups::trial::verify(&member, &place, &ground, whole, &steps);
-    let trial = watched(tried, format, || steps.said()).await.map_err(failed)?;
-    output::value(format, &trial, || match &trial.damage {
-        None => {
-            let checked: String = trial.checked.iter().map(|what| format!(", {what}")).collect();
-            format!(
-                "backup {} is good: all its files, the log to {}{checked}\n",
-                trial.backup, trial.until.1
-            )
-        }
-        Some(_) => String::new(),
-    })?;
-    match trial.damage {
-        None => Ok(()),
-        Some(damage) => Err(Failure::refused(
-            format!("backup {} cannot be trusted: {damage}", trial.backup),
-            "a base backup is taken anew by itself; `hactl backup now` does it at once",
-        )),
+    if let Some(loss) = report.loss().filter(|_| report.has_new_loss()) {
+        return Some(Failure::refused(
+            loss,
+            "`hactl backup list` shows what can still be restored",
+        ));
     }
+    if let Some(one) = report.repositories.iter().find(|one| !one.is_complete()) {
+        let message = format!("repository {} is not verified", one.repository);
+        return Some(Failure::refused(message, "run `hactl backup check` for the details"));
+    }
+    let skipped = trial.skipped.as_ref().filter(|skipped| skipped.failed)?;
+    Some(Failure::refused(
+        format!("the tables of backup {backup} were not checked: {}", skipped.why),
+        "fix that, and run `hactl backup verify` again",
+    ))
 }

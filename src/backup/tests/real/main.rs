@@ -4,6 +4,7 @@
 #![allow(clippy::disallowed_methods)]
 
 mod away;
+mod damage;
 mod export;
 mod idle;
 mod minio;

@@ -1,0 +1,513 @@
+//! Reads all objects of the repositories, a few at a time, and repairs bad copies.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use quorate_domain::types::WallMillis;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep_until};
+
+use super::object::{SEALED_FOLDERS, Valid, merge_pack, validate};
+use super::{Finding, Options, Problem, RepositoryReport, Retained};
+use crate::base::Progress;
+use crate::keep::Place;
+use crate::log::{self, Piece, Runs, now};
+use crate::{Error, Owner, Sites};
+
+/// The object that names a repository's owner. Each repository has its own.
+pub(super) const IDENTITY: &str = "id";
+/// Objects are read in batches of at most this size and this count, which bounds the memory.
+const BATCH_BYTES: u64 = 8 << 20;
+const BATCH_OBJECTS: usize = 16;
+/// Maximum number of findings listed for one repository. All are counted.
+const FINDINGS_MAX: usize = 100;
+/// An object younger than this may still be on its way to a repository.
+const RECENT: Duration = Duration::from_secs(120);
+
+pub(super) fn is_recent(at: WallMillis) -> bool {
+    Duration::from_millis(now().0.saturating_sub(at.0)) < RECENT
+}
+
+/// One repository during a scan.
+pub(super) struct Repository {
+    /// This repository alone.
+    pub(super) sites: Sites,
+    pub(super) report: RepositoryReport,
+    /// Whether its identity object names this cluster. Nothing is written to it otherwise: it may
+    /// be an empty mount point.
+    pub(super) is_ours: bool,
+    /// The objects that it needs and does not have intact.
+    pub(super) bad: BTreeSet<String>,
+}
+
+/// An object to read.
+struct Job {
+    name: String,
+    /// An estimate of the memory that reading it takes.
+    bytes: u64,
+    /// The repositories that have to have it.
+    required: Vec<usize>,
+    /// Whether a copy may have been deleted since the listing.
+    may_vanish: bool,
+}
+
+/// A repository's copy of an object.
+#[derive(Debug)]
+enum CopyState {
+    Intact(u64),
+    Bad(Problem, String),
+    Repaired(Problem, String),
+    /// The repository did not respond.
+    Unknown(Error),
+}
+
+/// What was found for one object.
+struct Outcome {
+    name: String,
+    /// `None` if no repository has it intact.
+    valid: Option<Valid>,
+    /// The copies of the required repositories.
+    copies: Vec<(usize, CopyState)>,
+    /// Whether every configured repository was asked and responded.
+    is_certain: bool,
+}
+
+/// The sizes of listed objects, and the repositories that list each.
+type Listing = BTreeMap<String, (u64, Vec<usize>)>;
+
+pub(super) struct Scan<'a> {
+    place: &'a Place,
+    options: &'a Options,
+    retained: &'a Retained,
+    progress: &'a Progress,
+    pub(super) repositories: Vec<Repository>,
+    /// The objects that no repository has intact.
+    pub(super) lost: BTreeSet<String>,
+    /// The objects that no responding repository has intact.
+    pub(super) undecided: BTreeSet<String>,
+    pub(super) segment_bytes: Option<u64>,
+    listed_at: Instant,
+}
+
+impl<'a> Scan<'a> {
+    pub(super) async fn begin(
+        place: &'a Place,
+        options: &'a Options,
+        retained: &'a Retained,
+        progress: &'a Progress,
+    ) -> Result<Self, Error> {
+        let names = place.sites.names();
+        let identities = (0..names.len()).map(|index| place.sites.read_copy(index, IDENTITY));
+        let identities = join_all(identities).await;
+        let mut repositories = Vec::new();
+        for (index, (repository, identity)) in names.into_iter().zip(identities).enumerate() {
+            let mut one = Repository {
+                sites: place.sites.only(index)?,
+                report: RepositoryReport { repository, ..RepositoryReport::default() },
+                is_ours: false,
+                bad: BTreeSet::new(),
+            };
+            let names_cluster = |text: &Bytes| {
+                let owner = serde_json::from_slice::<Owner>(text);
+                owner.is_ok_and(|owner| place.sites.is_prefix_of(&owner))
+            };
+            match identity {
+                Ok(Some(text)) if names_cluster(&text) => one.is_ours = true,
+                Ok(text) => {
+                    let problem = text.map_or(Problem::Missing, |_| Problem::Damaged);
+                    let why = "the location may be empty or belong to something else, so nothing \
+                               is written there. Check its address and its mount";
+                    one.record(IDENTITY, CopyState::Bad(problem, why.to_owned()));
+                }
+                Err(error) => one.record(IDENTITY, CopyState::Unknown(error)),
+            }
+            repositories.push(one);
+        }
+        let (lost, undecided, segment_bytes) = Default::default();
+        let listed_at = Instant::now();
+        Ok(Self {
+            place,
+            options,
+            retained,
+            progress,
+            repositories,
+            lost,
+            undecided,
+            segment_bytes,
+            listed_at,
+        })
+    }
+
+    pub(super) async fn run(&mut self) {
+        // Manifests are listed first: everything that they need was uploaded before them.
+        let manifests = self.list("backup").await;
+        let mut packs = BTreeSet::new();
+        let jobs = self.jobs_for_all(manifests);
+        self.examine_all(jobs, |outcome| {
+            if let Some(Valid::Manifest(needed)) = &outcome.valid {
+                packs.extend(needed.iter().cloned());
+            }
+        })
+        .await;
+        let sizes = self.list("pack").await;
+        let job = |name: String| {
+            let bytes = sizes.get(&name).map_or(0, |(bytes, _)| *bytes);
+            Job { name, bytes, required: self.selected(), may_vanish: false }
+        };
+        let jobs = packs.into_iter().map(job).collect();
+        drop(sizes);
+        self.examine_all(jobs, |_| {}).await;
+
+        let timelines = self.folders(log::WAL_FOLDER).await;
+        for timeline in &timelines {
+            let prefix = format!("{}/{timeline}", log::WAL_FOLDER);
+            for folder in self.folders(&prefix).await {
+                self.wal_folder(&format!("{prefix}/{folder}")).await;
+            }
+        }
+        // A primary uploads its ancestors' WAL, but only its own history, which contains theirs.
+        let mut histories = self.list("timeline").await;
+        if let Some(newest) = timelines.last().filter(|_| timelines.len() > 1) {
+            histories.entry(format!("timeline/{newest}")).or_default();
+        }
+        let jobs = self.jobs_for_all(histories);
+        self.examine_all(jobs, |_| {}).await;
+        for folder in SEALED_FOLDERS {
+            let listing = self.list(folder).await;
+            let names: Vec<_> = listing.keys().cloned().collect();
+            let jobs = self.jobs_for_all(listing);
+            self.examine_all(jobs, |_| {}).await;
+            // Of the versions in one directory only the last counts.
+            let directory = |name: &str| name.rsplit_once('/').map(|(above, _)| above.to_owned());
+            for pair in names.windows(2).filter(|pair| directory(&pair[0]) == directory(&pair[1])) {
+                if self.lost.remove(&pair[0]) {
+                    for repository in &mut self.repositories {
+                        repository.bad.remove(&pair[0]);
+                    }
+                }
+            }
+        }
+    }
+
+    /// The repositories to read that have not failed.
+    fn selected(&self) -> Vec<usize> {
+        self.working().filter(|index| self.options.repositories.contains(index)).collect()
+    }
+
+    fn working(&self) -> impl Iterator<Item = usize> {
+        (0..self.repositories.len())
+            .filter(|index| self.repositories[*index].report.error.is_none())
+    }
+
+    async fn list(&mut self, folder: &str) -> Listing {
+        let mut all = Listing::new();
+        for index in self.working().collect::<Vec<_>>() {
+            let repository = &mut self.repositories[index];
+            match repository.sites.list(folder, "").await {
+                Ok(objects) => {
+                    for object in objects {
+                        let (bytes, listed_by) = all.entry(object.name).or_default();
+                        *bytes = object.bytes.max(*bytes);
+                        listed_by.push(index);
+                    }
+                }
+                Err(error) => repository.record(folder, CopyState::Unknown(error)),
+            }
+        }
+        self.listed_at = Instant::now();
+        all.retain(|name, _| self.retained.has(name));
+        all
+    }
+
+    async fn folders(&mut self, prefix: &str) -> BTreeSet<String> {
+        let mut all = BTreeSet::new();
+        for index in self.working().collect::<Vec<_>>() {
+            let repository = &mut self.repositories[index];
+            match repository.sites.folders(prefix).await {
+                Ok(folders) => all.extend(folders),
+                Err(error) => repository.record(prefix, CopyState::Unknown(error)),
+            }
+        }
+        all
+    }
+
+    fn jobs_for_all(&self, listing: Listing) -> Vec<Job> {
+        let job =
+            |(name, (bytes, _))| Job { name, bytes, required: self.selected(), may_vanish: false };
+        listing.into_iter().map(job).collect()
+    }
+
+    /// WAL objects overlap, and small ones are deleted once a larger one has replaced them. So a
+    /// repository needs an object only if its intact ones do not contain that WAL.
+    async fn wal_folder(&mut self, folder: &str) {
+        // The last entry stands for all repositories together.
+        let mut intact = vec![Runs::default(); self.repositories.len() + 1];
+        let (mut seen, selected) = (BTreeSet::new(), self.selected());
+        let mut listing;
+        loop {
+            listing = self.list(folder).await;
+            let mut jobs = Vec::new();
+            for (name, (_, listed_by)) in &listing {
+                let Some(piece) = Piece::parse(name) else { continue };
+                let is_new = |index: &usize| {
+                    selected.contains(index) && seen.insert((*index, piece.clone()))
+                };
+                let required: Vec<_> = listed_by.iter().copied().filter(is_new).collect();
+                if !required.is_empty() {
+                    let (name, bytes) = (name.clone(), piece.bytes());
+                    jobs.push(Job { name, bytes, required, may_vanish: true });
+                }
+            }
+            let (mut has_vanished, expected) = (false, jobs.iter().map(|job| job.required.len()));
+            let mut expected: std::collections::VecDeque<_> = expected.collect();
+            self.examine_all(jobs, |outcome| {
+                has_vanished |= expected.pop_front() > Some(outcome.copies.len());
+                add_intact(&mut intact, outcome);
+            })
+            .await;
+            if !has_vanished {
+                break;
+            }
+        }
+        let mut pieces: Vec<_> = listing.keys().filter_map(|name| Piece::parse(name)).collect();
+        pieces.sort_by_key(|piece| std::cmp::Reverse(piece.bytes()));
+        for piece in &pieces {
+            let name = piece.name();
+            let lacks = |index: &usize| {
+                !intact[*index].covers(piece) && !self.repositories[*index].bad.contains(&name)
+            };
+            let required: Vec<_> = self.selected().into_iter().filter(lacks).collect();
+            if !required.is_empty() {
+                let job = Job { name, bytes: piece.bytes(), required, may_vanish: false };
+                self.examine_all(vec![job], |outcome| add_intact(&mut intact, outcome)).await;
+            }
+        }
+        for piece in &pieces {
+            let name = piece.name();
+            let has_no_intact_copy = self.lost.contains(&name) || self.undecided.contains(&name);
+            if has_no_intact_copy && intact[self.repositories.len()].covers(piece) {
+                self.lost.remove(&name);
+                self.undecided.remove(&name);
+                for (repository, intact) in self.repositories.iter_mut().zip(&intact) {
+                    if intact.covers(piece) {
+                        repository.bad.remove(&name);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Examines objects in their order, and records the outcomes.
+    async fn examine_all(&mut self, jobs: Vec<Job>, mut each: impl FnMut(&Outcome)) {
+        let mut rest = &jobs[..];
+        while !rest.is_empty() {
+            let mut total = 0;
+            let fits = rest.iter().take(BATCH_OBJECTS).take_while(|job| {
+                total += job.bytes;
+                total <= BATCH_BYTES
+            });
+            let (batch, later) = rest.split_at(fits.count().max(1));
+            rest = later;
+            let (began, mut downloaded) = (Instant::now(), 0);
+            for outcome in join_all(batch.iter().map(|job| self.examine(job))).await {
+                each(&outcome);
+                downloaded += self.record(outcome);
+            }
+            self.progress.add(downloaded);
+            if let Some(limit) = self.options.bytes_per_second {
+                let due = Duration::from_secs_f64(downloaded as f64 / limit.max(1) as f64);
+                sleep_until(began + due).await;
+            }
+        }
+    }
+
+    /// Returns the size of the intact copies.
+    fn record(&mut self, Outcome { name, valid, copies, is_certain }: Outcome) -> u64 {
+        let is_bad = copies.iter().any(|(_, copy)| matches!(copy, CopyState::Bad(..)));
+        let mut is_late = false;
+        match valid {
+            Some(Valid::Wal { uploaded, segment_bytes }) => {
+                self.segment_bytes = self.segment_bytes.or(segment_bytes);
+                is_late = is_recent(uploaded);
+            }
+            None if is_bad && is_certain => _ = self.lost.insert(name.clone()),
+            None if is_bad => _ = self.undecided.insert(name.clone()),
+            _ => {}
+        }
+        let mut downloaded = 0;
+        for (index, copy) in copies {
+            let repository = &mut self.repositories[index];
+            match copy {
+                CopyState::Intact(bytes) => downloaded += bytes,
+                CopyState::Repaired(Problem::Missing, _) if is_late => repository.report.late += 1,
+                _ => {}
+            }
+            repository.record(&name, copy);
+        }
+        downloaded
+    }
+
+    /// Downloads and validates one copy. A damaged one comes with its bytes.
+    async fn fetch(&self, index: usize, name: &str) -> (CopyState, Option<Bytes>, Option<Valid>) {
+        let content = match self.place.sites.read_copy(index, name).await {
+            Ok(Some(content)) => content,
+            Ok(None) => return (CopyState::Bad(Problem::Missing, String::new()), None, None),
+            Err(error) => return (CopyState::Unknown(error), None, None),
+        };
+        let (place, name, bytes) = (self.place.clone(), name.to_owned(), content.clone());
+        match spawn_blocking(move || validate(&place, &name, &bytes)).await {
+            Ok(Ok(valid)) => (CopyState::Intact(content.len() as u64), Some(content), Some(valid)),
+            Ok(Err(error)) => {
+                (CopyState::Bad(Problem::Damaged, error.to_string()), Some(content), None)
+            }
+            Err(error) => (CopyState::Unknown(Error::Refused(error.to_string())), None, None),
+        }
+    }
+
+    async fn examine(&self, job: &Job) -> Outcome {
+        let name = &job.name;
+        let (mut copies, mut good, mut damaged) = (Vec::new(), None, Vec::new());
+        let (mut responded, mut is_absent) = (0, true);
+        let (required, others): (Vec<_>, Vec<_>) =
+            self.working().partition(|index| job.required.contains(index));
+        for &index in required.iter().chain(&others) {
+            let is_required = required.contains(&index);
+            let is_needed = |(_, copy): &(_, CopyState)| matches!(copy, CopyState::Bad(..));
+            if !is_required && (good.is_some() || !copies.iter().any(is_needed)) {
+                break;
+            }
+            let (mut copy, mut content, mut valid) = self.fetch(index, name).await;
+            if is_required && matches!(copy, CopyState::Bad(Problem::Missing, _)) {
+                if job.may_vanish {
+                    continue;
+                }
+                // Uploads reach the repositories at slightly different times.
+                let settled = self.listed_at + self.options.upload_delay;
+                if Instant::now() < settled {
+                    sleep_until(settled).await;
+                    (copy, content, valid) = self.fetch(index, name).await;
+                }
+            }
+            responded += usize::from(!matches!(copy, CopyState::Unknown(_)));
+            is_absent &= matches!(copy, CopyState::Bad(Problem::Missing, _));
+            match (content, valid) {
+                (Some(content), Some(valid)) => _ = good.get_or_insert((content, valid)),
+                (Some(content), None) if name.starts_with("pack/") => damaged.push(content),
+                _ => {}
+            }
+            if is_required {
+                copies.push((index, copy));
+            }
+        }
+        let is_certain = responded == self.repositories.len();
+        let folder = name.split('/').next().unwrap_or_default();
+        // Only packs and histories are known to be needed without being listed. Any other object
+        // that all repositories lack was deleted since the listing.
+        if is_absent && !["pack", "timeline"].contains(&folder) {
+            copies.clear();
+        }
+        if good.is_none() && copies.iter().any(|(_, copy)| matches!(copy, CopyState::Bad(..))) {
+            good = self.rebuild(name, damaged).await.map(|content| (content, Valid::Other));
+        }
+        let mut outcome = Outcome { name: name.clone(), valid: None, copies, is_certain };
+        if self.options.repair {
+            match &good {
+                Some((content, _)) => self.repair(&mut outcome, content).await,
+                None if is_certain && ["trial", "mark"].contains(&folder) => {
+                    self.discard(&mut outcome).await;
+                }
+                None => {}
+            }
+        }
+        Outcome { valid: good.map(|(_, valid)| valid), ..outcome }
+    }
+
+    /// The content of an object that has no intact copy, if it follows from what is left.
+    async fn rebuild(&self, name: &str, damaged: Vec<Bytes>) -> Option<Bytes> {
+        match name.split_once('/')? {
+            ("pack", id) => {
+                let (seal, id) = (self.place.seal.clone(), id.to_owned());
+                spawn_blocking(move || merge_pack(&seal, &id, &damaged)).await.ok()?
+            }
+            ("timeline", number) => {
+                let timeline =
+                    quorate_domain::types::Timeline(u32::from_str_radix(number, 16).ok()?);
+                let sites = self.place.sites.available();
+                let history =
+                    log::usable_ancestry(&sites, &self.place.seal, timeline).await.ok()?;
+                history.parent()?;
+                Some(log::signed_history(&self.place.sites, &history))
+            }
+            _ => None,
+        }
+    }
+
+    async fn repair(&self, outcome: &mut Outcome, content: &Bytes) {
+        for (index, copy) in &mut outcome.copies {
+            let CopyState::Bad(problem, detail) = copy else { continue };
+            if !self.repositories[*index].is_ours {
+                continue;
+            }
+            *copy = match self.place.sites.repair_copy(*index, &outcome.name, content).await {
+                Ok(()) => CopyState::Repaired(*problem, std::mem::take(detail)),
+                Err(error) => CopyState::Bad(*problem, format!("the repair failed: {error}")),
+            };
+        }
+    }
+
+    /// Removes a record that nobody can read. Test restores and retention write new ones.
+    async fn discard(&self, outcome: &mut Outcome) {
+        let names = std::slice::from_ref(&outcome.name);
+        if outcome.copies.is_empty() || self.place.sites.remove(names).await.is_err() {
+            return;
+        }
+        for (_, copy) in &mut outcome.copies {
+            if let CopyState::Bad(problem, _) = copy {
+                *copy =
+                    CopyState::Repaired(*problem, "the unreadable record was removed".to_owned());
+            }
+        }
+    }
+}
+
+/// Notes which repositories have a WAL object intact.
+fn add_intact(intact: &mut [Runs], outcome: &Outcome) {
+    let (Some(piece), Some(_)) = (Piece::parse(&outcome.name), &outcome.valid) else { return };
+    let has_it = |(index, copy): &(usize, CopyState)| {
+        matches!(copy, CopyState::Intact(_) | CopyState::Repaired(..)).then_some(*index)
+    };
+    for index in outcome.copies.iter().filter_map(has_it).chain([intact.len() - 1]) {
+        intact[index].insert(&piece);
+    }
+}
+
+impl Repository {
+    fn record(&mut self, name: &str, copy: CopyState) {
+        let report = &mut self.report;
+        let (problem, detail, repaired) = match copy {
+            CopyState::Intact(bytes) => {
+                (report.objects, report.bytes) = (report.objects + 1, report.bytes + bytes);
+                return;
+            }
+            CopyState::Unknown(error) => {
+                report.error.get_or_insert_with(|| error.to_string());
+                return;
+            }
+            CopyState::Bad(problem, detail) => (problem, detail, false),
+            CopyState::Repaired(problem, detail) => (problem, detail, true),
+        };
+        match problem {
+            Problem::Damaged => report.damaged += 1,
+            Problem::Missing => report.missing += 1,
+        }
+        match repaired {
+            true => report.repaired += 1,
+            false => _ = self.bad.insert(name.to_owned()),
+        }
+        if report.findings.len() < FINDINGS_MAX {
+            report.findings.push(Finding { object: name.to_owned(), problem, repaired, detail });
+        }
+    }
+}

@@ -1,0 +1,206 @@
+//! Decodes the few WAL records that say when something happened: commits and timeline switches.
+//!
+//! The layout is that of PostgreSQL's `access/xlogrecord.h` and `access/xlog_internal.h`. Objects are
+//! authenticated before they get here, so record checksums are not verified again.
+
+use quorate_domain::types::{Lsn, Timeline};
+
+use crate::restore::WallMicros;
+
+pub(super) const PAGE_BYTES: usize = 8192;
+const SHORT_PAGE_HEADER: usize = 24;
+const LONG_PAGE_HEADER: usize = 40;
+const XLP_FIRST_IS_CONTRECORD: u16 = 1;
+const XLP_LONG_HEADER: u16 = 2;
+const RECORD_HEADER: usize = 24;
+/// Enough for a record's headers and the fields that are decoded.
+const PREFIX_BYTES: usize = 64;
+
+const RM_XLOG_ID: u8 = 0;
+const RM_XACT_ID: u8 = 1;
+const XLOG_CHECKPOINT_SHUTDOWN: u8 = 0x00;
+const XLOG_END_OF_RECOVERY: u8 = 0x90;
+const XLOG_XACT_OPMASK: u8 = 0x70;
+const XLOG_XACT_COMMIT: u8 = 0x00;
+const XLOG_XACT_COMMIT_PREPARED: u8 = 0x30;
+const XLR_BLOCK_ID_DATA_SHORT: u8 = 255;
+const XLR_BLOCK_ID_DATA_LONG: u8 = 254;
+const XLR_BLOCK_ID_ORIGIN: u8 = 253;
+const XLR_BLOCK_ID_TOPLEVEL_XID: u8 = 252;
+/// PostgreSQL counts from 2000-01-01.
+const POSTGRES_EPOCH_MICROS: u64 = 946_684_800_000_000;
+
+/// A decoded record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Event {
+    Commit(WallMicros),
+    /// The end of a recovery. Only a fast promotion records its time.
+    Switch {
+        from: Timeline,
+        to: Timeline,
+        at: Option<WallMicros>,
+    },
+}
+
+/// A record that continues on the next page.
+#[derive(Debug)]
+struct Partial {
+    remaining: usize,
+    prefix: Vec<u8>,
+}
+
+/// Finds events in consecutive WAL pages.
+#[derive(Debug, Default)]
+pub(super) struct Decoder {
+    partial: Option<Partial>,
+    /// The end of the previous record, which is how a timeline history names a switch point.
+    previous_end: Lsn,
+}
+
+fn field<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
+    bytes.get(at..)?.first_chunk().copied()
+}
+
+impl Decoder {
+    /// The events that end on this page, each with the end of the record before it. Only the last
+    /// page of the WAL may be incomplete.
+    pub(super) fn page(&mut self, lsn: Lsn, page: &[u8]) -> Vec<(Lsn, Event)> {
+        let mut events = Vec::new();
+        let (Some(flags), Some(continued)) = (field(page, 2), field(page, 16)) else {
+            return events;
+        };
+        let flags = u16::from_ne_bytes(flags);
+        let mut at =
+            if flags & XLP_LONG_HEADER == 0 { SHORT_PAGE_HEADER } else { LONG_PAGE_HEADER };
+        if flags & XLP_FIRST_IS_CONTRECORD == 0 {
+            (self.partial, self.previous_end) = (None, lsn);
+        } else if self.partial.is_none() {
+            at = (at + u32::from_ne_bytes(continued) as usize).next_multiple_of(8);
+            self.previous_end = Lsn(lsn.0 + at as u64);
+        }
+        while at < page.len() {
+            let length = field(page, at).map_or(0, u32::from_ne_bytes) as usize;
+            let mut record = match self.partial.take() {
+                Some(record) => record,
+                // Zeros follow a segment switch.
+                None if length < RECORD_HEADER => break,
+                None => Partial { remaining: length, prefix: Vec::new() },
+            };
+            let bytes = &page[at..page.len().min(at + record.remaining)];
+            record.prefix.extend(bytes.iter().take(PREFIX_BYTES - record.prefix.len()));
+            record.remaining -= bytes.len();
+            if record.remaining > 0 {
+                self.partial = Some(record);
+                break;
+            }
+            at = (at + bytes.len()).next_multiple_of(8);
+            events.extend(event(&record.prefix).map(|event| (self.previous_end, event)));
+            self.previous_end = Lsn(lsn.0 + at as u64);
+        }
+        events
+    }
+}
+
+fn event(record: &[u8]) -> Option<Event> {
+    let (info, manager) = (*record.get(16)? & 0xF0, *record.get(17)?);
+    let mut at = RECORD_HEADER;
+    let data = loop {
+        match *record.get(at)? {
+            XLR_BLOCK_ID_DATA_SHORT => break record.get(at + 2..)?,
+            XLR_BLOCK_ID_DATA_LONG => break record.get(at + 5..)?,
+            XLR_BLOCK_ID_ORIGIN => at += 3,
+            XLR_BLOCK_ID_TOPLEVEL_XID => at += 5,
+            // The records of interest refer to no block.
+            _ => return None,
+        }
+    };
+    let time = || {
+        let since_2000 = i64::from_ne_bytes(field(data, 0)?);
+        POSTGRES_EPOCH_MICROS.checked_add_signed(since_2000).map(WallMicros)
+    };
+    let timeline = |at| field(data, at).map(u32::from_ne_bytes).map(Timeline);
+    match (manager, info) {
+        (RM_XACT_ID, _) => match info & XLOG_XACT_OPMASK {
+            XLOG_XACT_COMMIT | XLOG_XACT_COMMIT_PREPARED => time().map(Event::Commit),
+            _ => None,
+        },
+        (RM_XLOG_ID, XLOG_END_OF_RECOVERY | XLOG_CHECKPOINT_SHUTDOWN) => {
+            let (to, from) = (timeline(8)?, timeline(12)?);
+            let at = time().filter(|_| info == XLOG_END_OF_RECOVERY);
+            (from != to).then_some(Event::Switch { from, to, at })
+        }
+        _ => None,
+    }
+}
+
+/// The WAL segment size, if a segment begins in `wal`, which starts at `from`.
+pub(crate) fn segment_bytes(from: Lsn, wal: &[u8]) -> Option<u64> {
+    const SEGMENT_BYTES_MIN: u64 = 1 << 20;
+    let first = from.0.next_multiple_of(SEGMENT_BYTES_MIN);
+    (first..from.0 + wal.len() as u64).step_by(SEGMENT_BYTES_MIN as usize).find_map(|lsn| {
+        let page = wal.get(usize::try_from(lsn - from.0).ok()?..)?;
+        let is_long = u16::from_ne_bytes(field(page, 2)?) & XLP_LONG_HEADER != 0;
+        let bytes = u64::from(u32::from_ne_bytes(field(page, 32)?));
+        (is_long && quorate_postgres::wal::is_segment_size(bytes)).then_some(bytes)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    /// Lays out commit records with this much data, from the start of a page.
+    fn commits(lengths: &[usize]) -> Vec<u8> {
+        let mut wal = Vec::new();
+        for (time, length) in (0_i64..).zip(lengths) {
+            let mut record = vec![0; RECORD_HEADER + 5 + 8 + length];
+            let total = record.len();
+            record[..4].copy_from_slice(&(total as u32).to_ne_bytes());
+            (record[17], record[24]) = (RM_XACT_ID, XLR_BLOCK_ID_DATA_LONG);
+            record[29..37].copy_from_slice(&time.to_ne_bytes());
+            for (done, byte) in record.into_iter().enumerate() {
+                if wal.len() % PAGE_BYTES == 0 {
+                    let mut header = [0; SHORT_PAGE_HEADER];
+                    header[2..4].copy_from_slice(&u16::from(done > 0).to_ne_bytes());
+                    header[16..20].copy_from_slice(&((total - done) as u32).to_ne_bytes());
+                    wal.extend(header);
+                }
+                wal.push(byte);
+            }
+            wal.resize(wal.len().next_multiple_of(8), 0);
+        }
+        wal
+    }
+
+    fn decode(wal: &[u8], first_page: usize) -> Vec<(Lsn, Event)> {
+        let mut decoder = Decoder::default();
+        let pages = wal.chunks(PAGE_BYTES).enumerate().skip(first_page);
+        pages.flat_map(|(n, page)| decoder.page(Lsn((n * PAGE_BYTES) as u64), page)).collect()
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(64))]
+
+        #[test]
+        fn commits_are_found_from_any_page(
+            lengths in prop::collection::vec(prop_oneof![0..64_usize, 8000..17_000_usize], 1..12),
+            first_page in 0..6_usize,
+        ) {
+            let wal = commits(&lengths);
+            let mut all = decode(&wal, 0);
+            let times = (POSTGRES_EPOCH_MICROS..).take(lengths.len());
+            let expected: Vec<_> = times.map(|at| Event::Commit(WallMicros(at))).collect();
+            prop_assert_eq!(all.iter().map(|(_, event)| *event).collect::<Vec<_>>(), expected);
+            all.retain(|(lsn, _)| lsn.0 >= (first_page * PAGE_BYTES) as u64);
+            prop_assert_eq!(decode(&wal, first_page), all);
+        }
+
+        #[test]
+        fn any_bytes_are_survived(wal in prop::collection::vec(any::<u8>(), 0..9000)) {
+            decode(&wal, 0);
+            segment_bytes(Lsn(0), &wal);
+        }
+    }
+}

@@ -1,0 +1,573 @@
+//! Damage to any one object, in one repository or in both: a restore is right, or it is refused
+//! with the range that is left. And targets on abandoned timelines.
+
+use std::collections::BTreeSet;
+use std::fs;
+
+use quorate_backup::check::{self, Options};
+use quorate_backup::keep::{self, Catalog, Place, RestorePlan};
+use quorate_backup::log::{DamageStop, Gatherer, Piece, Shipper, Source, now};
+use quorate_backup::restore::WallMicros;
+use quorate_backup::trial::{self, Selection, Trial, Verification};
+use quorate_backup::{Error, retention};
+use quorate_domain::backup::Coverage;
+use quorate_domain::types::Lsn;
+use quorate_postgres::os_user::OsUser;
+use quorate_postgres::wal::Segment;
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
+
+use super::*;
+
+const SEGMENT: u64 = 1 << 20;
+const REPOSITORIES: [&str; 2] = ["north", "south"];
+
+/// A point just after a commit.
+#[derive(Debug, Clone, Copy)]
+struct Point {
+    time: WallMicros,
+    lsn: Lsn,
+}
+
+/// A small cluster that is archived into two directories.
+struct Cluster {
+    /// The server of each timeline. Their `pg_wal` directories are the reference.
+    servers: Vec<Postgres>,
+    /// In memory if possible: repositories and restores sync every file.
+    dir: tempfile::TempDir,
+    place: Place,
+    shipper: Shipper,
+    printed_key: String,
+    prefix: String,
+}
+
+fn open_sites(dir: &Path) -> Sites {
+    let address = |name| text(&dir.join(name)).to_owned();
+    let place = |name| quorate_backup::Place { address: address(name), ..Default::default() };
+    Sites::open(&REPOSITORIES.map(place), 1).unwrap()
+}
+
+fn flushed(server: &Postgres) -> Lsn {
+    server.ask("SELECT pg_current_wal_flush_lsn()").parse().unwrap()
+}
+
+async fn shipper(place: &Place, server: &Postgres, timeline: usize) -> Shipper {
+    let source = Source {
+        wal: server.data.join("pg_wal"),
+        segment_bytes: SEGMENT,
+        user: OsUser::current().unwrap(),
+    };
+    let (sites, seal, timeline) = (place.sites.clone(), place.seal.clone(), timeline as u32);
+    Shipper::begin(sites, seal, source, Timeline(timeline), flushed(server)).await.unwrap()
+}
+
+impl Cluster {
+    async fn start() -> Self {
+        let root = tempfile::Builder::new().prefix("quo-").tempdir_in("/tmp").unwrap();
+        fs::set_permissions(root.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755))
+            .unwrap();
+        let data = directory(root.path().join("data"));
+        directory(root.path().join("archive"));
+        let options = ["-U", "postgres", "-A", "trust", "--no-sync", "-k", "--wal-segsize=1"];
+        run("initdb", &[&["-D", text(&data)], &options[..]].concat());
+        let settings = "wal_keep_size = 128MB\nautovacuum = off\n";
+        fs::write(data.join("postgresql.auto.conf"), settings).unwrap();
+        let server = Postgres::start(data, Arc::new(root));
+        // Without the templates a backup has a third of the files.
+        server.ask("UPDATE pg_database SET datistemplate = false; CREATE TABLE t (id int)");
+        server.ask("DROP DATABASE template0");
+        server.ask("DROP DATABASE template1");
+
+        let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
+        for name in REPOSITORIES {
+            fs::create_dir(dir.path().join(name)).unwrap();
+        }
+        let place = keep::place(&away::member(&server), &open_sites(dir.path())).await.unwrap();
+        let system = server.ask("SELECT system_identifier FROM pg_control_system()");
+        Self {
+            shipper: shipper(&place, &server, 1).await,
+            printed_key: place.keys.export(&place.sites).await.unwrap(),
+            prefix: format!("main/{system}"),
+            servers: vec![server],
+            dir,
+            place,
+        }
+    }
+
+    fn primary(&self) -> &Postgres {
+        self.servers.last().unwrap()
+    }
+
+    async fn ship(&mut self) -> Lsn {
+        let end = flushed(self.primary());
+        while self.shipper.until() < end {
+            self.shipper.ship(end).await.unwrap();
+        }
+        end
+    }
+
+    async fn commit(&mut self) -> Point {
+        self.primary().ask("INSERT INTO t SELECT generate_series(1, 200)");
+        let time = self.primary().ask("SELECT (extract(epoch FROM clock_timestamp()) * 1e6)::int8");
+        // Upload times are in milliseconds, and must not round to before this point.
+        tokio::time::sleep(Duration::from_millis(2)).await;
+        Point { time: WallMicros(time.parse().unwrap()), lsn: self.ship().await }
+    }
+
+    async fn back_up(&mut self) -> Summary {
+        let (server, Place { sites, seal, .. }) = (self.primary(), &self.place);
+        let taken =
+            base::take(&backup(server), server.client().await, sites, seal, &Arc::default()).await;
+        self.ship().await;
+        taken.unwrap()
+    }
+
+    /// Goes back to a time on the first timeline, as `restore --in-place` does.
+    async fn go_back(&mut self, from: &Summary, to: Point) {
+        let (old, timeline) = (self.primary(), self.servers.len() + 1);
+        archive(old);
+        let mut job = back(old, from, old.root.path().join(format!("timeline{timeline}")));
+        job.recovery.as_mut().unwrap().target = Target::time(to.time);
+        restore::restore(&job, &self.place.sites, &self.place.seal, &Arc::default()).await.unwrap();
+        let server = Postgres::start(job.data, Arc::clone(&old.root));
+        let begun = std::time::Instant::now();
+        while server.ask("SELECT pg_is_in_recovery()") != "f" {
+            assert!(begun.elapsed() < SOON, "it is still in recovery");
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        self.shipper = shipper(&self.place, &server, timeline).await;
+        self.servers.push(server);
+    }
+
+    /// Opens the repositories as a host without a node does.
+    async fn open(&self) -> Result<Place, Error> {
+        let sites = open_sites(self.dir.path()).below(&self.prefix);
+        Place::read(&sites, Some(&self.printed_key), &[]).await
+    }
+
+    fn path(&self, repository: usize, object: &str) -> PathBuf {
+        self.dir.path().join(REPOSITORIES[repository]).join(&self.prefix).join(object)
+    }
+
+    /// Runs a test restore as far as it goes without PostgreSQL, and records it.
+    async fn test_restore(&self, place: &Place) -> Option<trial::Source> {
+        let backups = base::Backups::read(&place.sites, &place.seal).await.unwrap().readable;
+        let (began, reach) = (now(), place.reach().await.unwrap()?);
+        let backup = restore::choose(&backups, &reach, &Target::Latest).ok()?.backup;
+        let (options, progress) = (options(place), Progress::default());
+        let source =
+            trial::Source::check(place, (backup, &reach), Selection::All, options, &progress);
+        let source = source.await.unwrap();
+        let trial = Trial {
+            backup: backup.id.clone(),
+            member: "a".to_owned(),
+            began,
+            ended: now(),
+            until: (reach.timeline(), reach.to),
+            checked: Vec::new(),
+            damage: source.damage.clone(),
+            repositories: place.sites.names(),
+            verified_repositories: source.complete.clone(),
+            skipped: None,
+        };
+        trial.create(&place.sites, &place.seal).await.unwrap();
+        Some(source)
+    }
+
+    /// Requests the WAL as a recovery does, compares it with the servers' own, and returns its end.
+    async fn replay(&self, place: &Place, plan: &RestorePlan, stop: &DamageStop) -> Lsn {
+        let spool = tempfile::tempdir_in(self.dir.path()).unwrap();
+        let (sites, seal, timeline) =
+            (place.sites.clone(), place.seal.clone(), plan.reach.timeline());
+        let wal = Gatherer::new(sites, seal, timeline, SEGMENT, spool.path().to_owned()).await;
+        let mut wal = wal.unwrap().cut_at(plan.reach.cut()).stop_at_damage(stop);
+        let reference = |of: Timeline, name: &str| {
+            fs::read(self.servers[of.0 as usize - 1].data.join("pg_wal").join(name)).unwrap()
+        };
+        if timeline > Timeline(1) {
+            let name = format!("{:08X}.history", timeline.0);
+            let given = fs::read(wal.get(&name).await.unwrap().unwrap()).unwrap();
+            let fields = |file: &[u8]| {
+                str::from_utf8(file).unwrap().split_whitespace().take(2).collect::<String>()
+            };
+            assert_eq!(fields(&given), fields(&reference(timeline, &name)));
+        }
+        let mut number = plan.backup.start.0 / SEGMENT;
+        loop {
+            let (segment, start) =
+                (Segment { timeline: wal.timeline_of(number), number }, number * SEGMENT);
+            let name = segment.file_name(SEGMENT);
+            let Some(path) = wal.get(&name).await.unwrap() else { return Lsn(start) };
+            let end = stop.get().map_or(plan.reach.to, |damage| damage.at);
+            let length = (end.0 - start).min(SEGMENT) as usize;
+            let given = fs::read(path).unwrap();
+            assert!(
+                given[..length] == reference(segment.timeline, &name)[..length],
+                "{name} is wrong"
+            );
+            if end.0 <= start + SEGMENT {
+                assert!(given[length..] == vec![0; SEGMENT as usize - length], "{name} has more");
+                return end;
+            }
+            number += 1;
+        }
+    }
+
+    /// Restores the files of a backup, and returns their content.
+    async fn files(&self, place: &Place, backup: &str) -> Result<Files, restore::Error> {
+        let dir = tempfile::tempdir_in(self.dir.path()).unwrap();
+        let (data, backup) = (dir.path().join("data"), backup.to_owned());
+        let job = restore::Job { data, backup, threads: 1, ..restore::Job::default() };
+        restore::restore(&job, &place.sites, &place.seal, &Arc::default()).await?;
+        Ok(read_tree(&job.data))
+    }
+}
+
+fn options(place: &Place) -> Options {
+    Options { upload_delay: Duration::ZERO, ..Options::all(&place.sites, SOON * 60) }
+}
+
+type Files = BTreeMap<String, Vec<u8>>;
+
+fn read_tree(root: &Path) -> Files {
+    let (mut files, mut directories) = (Files::new(), vec![root.to_owned()]);
+    while let Some(dir) = directories.pop() {
+        for path in fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
+            if path.is_dir() {
+                directories.push(path);
+            } else {
+                let name = text(path.strip_prefix(root).unwrap()).to_owned();
+                files.insert(name, fs::read(&path).unwrap());
+            }
+        }
+    }
+    files
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Harm {
+    Flip(usize),
+    Truncate(usize),
+    Remove,
+}
+
+impl Harm {
+    fn draw(random: &mut StdRng, length: usize) -> Self {
+        // The first and last bytes hold lengths and key numbers.
+        let at = match random.random_range(0..4) {
+            0 => random.random_range(0..length.min(8)),
+            1 => length - 1 - random.random_range(0..length.min(8)),
+            _ => random.random_range(0..length),
+        };
+        [Self::Flip(at), Self::Truncate(at), Self::Truncate(0), Self::Remove]
+            [random.random_range(0..4)]
+    }
+
+    fn apply(self, path: &Path) {
+        let mut content = fs::read(path).unwrap();
+        match self {
+            Self::Flip(at) => content[at] ^= 1,
+            Self::Truncate(at) => content.truncate(at),
+            Self::Remove => return fs::remove_file(path).unwrap(),
+        }
+        fs::write(path, content).unwrap();
+    }
+}
+
+/// A restore to try, and the WAL position that it needs.
+struct Goal {
+    target: Target,
+    backup: Option<String>,
+    needs: Lsn,
+}
+
+/// The cluster with its undamaged state.
+struct Fixture {
+    cluster: Cluster,
+    goals: Vec<Goal>,
+    objects: [Files; 2],
+    /// The objects that retention has marked for removal.
+    expired: BTreeSet<String>,
+    /// The files of each backup, and the objects that it needs.
+    backups: BTreeMap<String, (Files, Vec<String>)>,
+}
+
+impl Fixture {
+    async fn build() -> Self {
+        let mut cluster = Cluster::start().await;
+        let first = cluster.back_up().await;
+        let (early, next) = (cluster.commit().await, cluster.commit().await);
+        let fork = cluster.commit().await;
+        cluster.commit().await;
+        cluster.go_back(&first, fork).await;
+        let after_fork = cluster.commit().await;
+        cluster.commit().await;
+        let second = cluster.back_up().await;
+        let (late, last) = (cluster.commit().await, cluster.commit().await);
+
+        let Place { sites, seal, .. } = &cluster.place;
+        let rules = retention::Rules { window_ms: u64::MAX / 2, ..Default::default() };
+        let expired =
+            retention::tidy(sites, seal, &rules, now()).await.unwrap().marks.into_keys().collect();
+        retention::manual::keep(sites, seal, &first.id).await.unwrap();
+        let source = cluster.test_restore(&cluster.place).await.unwrap();
+        assert!(source.report.is_healthy() && source.complete.len() == 2, "{source:?}");
+        let mut backups = BTreeMap::new();
+        for Summary { id, .. } in [&first, &second] {
+            let needs = base::needs(sites, seal, id).await.unwrap().unwrap();
+            backups.insert(id.clone(), (cluster.files(&cluster.place, id).await.unwrap(), needs));
+        }
+        let goal = |target, needs: Point| Goal { target, backup: None, needs: needs.lsn };
+        let goals = vec![
+            goal(Target::Latest, last),
+            Goal { backup: Some(first.id), ..goal(Target::Latest, last) },
+            // PostgreSQL stops at the first commit after a time.
+            goal(Target::time(early.time), next),
+            goal(Target::Lsn(next.lsn), next),
+            goal(Target::Lsn(after_fork.lsn), after_fork),
+            goal(Target::Lsn(late.lsn), late),
+        ];
+        let objects = [0, 1].map(|repository| read_tree(&cluster.path(repository, "")));
+        Self { cluster, goals, objects, expired, backups }
+    }
+
+    fn reset(&self) {
+        for (repository, objects) in self.objects.iter().enumerate() {
+            let found = read_tree(&self.cluster.path(repository, ""));
+            for name in found.keys().filter(|name| !objects.contains_key(*name)) {
+                fs::remove_file(self.cluster.path(repository, name)).unwrap();
+            }
+            for (name, content) in objects.iter().filter(|(name, is)| found.get(*name) != Some(is))
+            {
+                fs::write(self.cluster.path(repository, name), content).unwrap();
+            }
+        }
+    }
+
+    /// Returns whether the goal was reached in full. Panics on a wrong or silently short restore.
+    async fn restore(
+        &self,
+        place: &Place,
+        goal: &Goal,
+        object: &str,
+        done: &mut BTreeSet<String>,
+    ) -> bool {
+        let refused = |message: String| {
+            let names_range =
+                ["can be reached", "cannot be reached: everything from", "--backup", "--timeline"];
+            let has_nothing = ["no base backup has all WAL", "no readable backup"];
+            assert!(
+                names_range.iter().chain(&has_nothing).any(|words| message.contains(words)),
+                "{message}"
+            );
+            false
+        };
+        let is_lsn = matches!(goal.target, Target::Lsn(_));
+        let catalog = match place.catalog(is_lsn.then_some(Timeline(2))).await.unwrap() {
+            catalog if catalog.followed().is_some() => catalog,
+            _ => place.catalog(None).await.unwrap(),
+        };
+        let plan = match catalog.plan(&goal.target, goal.backup.as_deref()) {
+            Ok(plan) => plan,
+            Err(refusal) => return refused(refusal.to_string()),
+        };
+        let (id, reads_object) =
+            (&plan.backup.id, object.starts_with("pack/") || object.starts_with("backup/"));
+        if reads_object && !done.contains(id) {
+            match self.cluster.files(place, id).await {
+                Ok(files) => assert!(files == self.backups[id].0, "backup {id} is wrong"),
+                Err(restore::Error::Site(Error::Damaged { name, .. })) => {
+                    return refused(
+                        catalog.advice_without(place, &goal.target, &plan, &name).await,
+                    );
+                }
+                Err(error) => panic!("{error}"),
+            }
+            done.insert(id.clone());
+        }
+        let stop = DamageStop::default();
+        let end = self.cluster.replay(place, &plan, &stop).await;
+        if end >= goal.needs
+            && (plan.reach.timeline() == Timeline(2) || goal.target != Target::Latest)
+        {
+            return true;
+        }
+        match stop.get() {
+            Some(damage) if goal.target == Target::Latest && end >= plan.backup.stop => {
+                assert!(damage.note().contains("LACKS WHAT WAS COMMITTED"));
+            }
+            Some(damage) => {
+                refused(catalog.refusal_after(place, &goal.target, &damage, SEGMENT).await);
+            }
+            None if goal.target == Target::Latest => {
+                assert!(
+                    plan.incomplete && plan.notes.concat().contains("LACKS WHAT WAS COMMITTED"),
+                    "{plan:?}"
+                );
+            }
+            // PostgreSQL fails at a cut, and the caller names the gap.
+            None => assert!(plan.reach.is_cut, "{plan:?}"),
+        }
+        false
+    }
+
+    /// Whether a goal cannot do without an object.
+    fn needs(&self, goal: &Goal, object: &str) -> bool {
+        let mut backups = self.backups.values();
+        let is_late = goal.backup.is_none() && goal.needs >= self.goals[5].needs;
+        let (_, needed) = if is_late { backups.next_back() } else { backups.next() }.unwrap();
+        let is_before = |piece: Piece| {
+            // The first timeline's own copy of the segment of the fork is never needed.
+            piece.from < goal.needs
+                && (piece.timeline == Timeline(2) || piece.from.0 < self.fork_segment())
+                && (piece.timeline == Timeline(1) || goal.needs > self.goals[3].needs)
+        };
+        needed.iter().any(|name| name == object) || Piece::parse(object).is_some_and(is_before)
+    }
+
+    fn fork_segment(&self) -> u64 {
+        let pieces = self.objects[0].keys().filter_map(|name| Piece::parse(name));
+        pieces
+            .filter(|piece| piece.timeline == Timeline(2))
+            .map(|piece| piece.from.0)
+            .min()
+            .unwrap()
+    }
+
+    async fn case(&self, object: &str, harm: Harm, repositories: &[usize]) {
+        eprintln!("{object}: {harm:?} in {repositories:?}");
+        self.reset();
+        repositories.iter().for_each(|index| harm.apply(&self.cluster.path(*index, object)));
+        let (place, is_single) = (self.cluster.open().await.unwrap(), repositories.len() == 1);
+        let (mut done, mut is_all_reached) = (BTreeSet::new(), true);
+        for goal in &self.goals {
+            let is_reached = self.restore(&place, goal, object, &mut done).await;
+            assert!(
+                is_reached || !is_single && self.needs(goal, object),
+                "{:?} is blocked",
+                goal.target
+            );
+            is_all_reached &= is_reached;
+        }
+        // Members maintain keys and identities, and expired objects are not repaired.
+        if object == "id" || object.starts_with("key/") || self.expired.contains(object) {
+            return;
+        }
+        let source = self.cluster.test_restore(&place).await;
+        let mut status = Coverage::default();
+        Verification::read(&place.sites, &place.seal).await.unwrap().describe(&mut status);
+        if is_single {
+            let report = source.unwrap().report;
+            assert!(report.is_healthy() && status.verified.is_some(), "{report:?}");
+            let repaired: Vec<_> = report.repositories.iter().map(|one| one.repaired).collect();
+            assert_eq!(repaired, [0, 1].map(|index| u64::from(index == repositories[0])));
+            let is_replaced = object.starts_with("trial/check-");
+            let content = || fs::read(self.cluster.path(repositories[0], object)).unwrap();
+            assert!(is_replaced || content() == self.objects[0][object], "it is not repaired");
+        } else if !is_all_reached {
+            // A removed manifest cannot be told from an expired backup.
+            let is_expired = harm == Harm::Remove && object.starts_with("backup/");
+            let report = match source {
+                Some(source) => source.report,
+                None => check::check(&place, &options(&place), &Progress::default()).await.unwrap(),
+            };
+            Verification::read(&place.sites, &place.seal).await.unwrap().describe(&mut status);
+            assert!(is_expired || !report.is_healthy() && status.verified.is_none(), "{report:?}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn damage_to_any_object_is_survived_or_refused() {
+    let mut fixture = Fixture::build().await;
+    let rounds = std::env::var("SEEDS").map_or(1, |n| n.parse().expect("SEEDS is a number"));
+    for seed in 0..rounds {
+        let mut random = StdRng::seed_from_u64(seed);
+        for (object, content) in &fixture.objects[0] {
+            for repositories in [&[random.random_range(0..2)][..], &[0, 1]] {
+                let length = content.len().min(fixture.objects[1][object].len());
+                fixture.case(object, Harm::draw(&mut random, length), repositories).await;
+            }
+        }
+    }
+
+    eprintln!("-- copies of a pack that are damaged in different places are merged");
+    let packs = fixture.objects[0].iter().filter(|(name, _)| name.starts_with("pack/"));
+    let (pack, content) = packs.max_by_key(|(_, content)| content.len()).unwrap();
+    let (pack, content) = (pack.clone(), content.clone());
+    let paths = [0, 1].map(|index| fixture.cluster.path(index, &pack));
+    let place = fixture.cluster.open().await.unwrap();
+    let check = async |repair| {
+        let options = Options { repair, ..options(&place) };
+        check::check(&place, &options, &Progress::default()).await.unwrap()
+    };
+    fixture.reset();
+    Harm::Flip(20).apply(&paths[0]);
+    Harm::Truncate(content.len() / 2).apply(&paths[1]);
+    let found = check(false).await;
+    assert!(!found.is_healthy() && found.lost.is_empty(), "{found:?}");
+    assert!(fs::read(&paths[0]).unwrap() != content, "nothing is written without repair");
+    assert!(check(true).await.is_healthy());
+    assert!(paths.iter().all(|path| fs::read(path).unwrap() == content));
+
+    eprintln!("-- a new backup does not refer to a pack that is damaged everywhere");
+    paths.iter().for_each(|path| Harm::Flip(20).apply(path));
+    assert_eq!(check(true).await.lost, [pack.clone()].into());
+    let new = fixture.cluster.back_up().await;
+    let needs = base::needs(&place.sites, &place.seal, &new.id).await.unwrap().unwrap();
+    assert!(!needs.contains(&pack));
+    fixture.cluster.files(&place, &new.id).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_target_on_an_abandoned_timeline_is_refused_with_that_timeline() {
+    let mut cluster = Cluster::start().await;
+    let first = cluster.back_up().await;
+    let (oldest, kept) = (cluster.commit().await, cluster.commit().await);
+    let on_first = cluster.commit().await;
+    cluster.commit().await;
+    cluster.go_back(&first, kept).await;
+    let on_second = cluster.commit().await;
+    cluster.commit().await;
+    cluster.go_back(&first, oldest).await;
+    let on_third = cluster.commit().await;
+    let later = cluster.back_up().await;
+    cluster.commit().await;
+
+    let catalog =
+        async |timeline: Option<u32>| cluster.place.catalog(timeline.map(Timeline)).await.unwrap();
+    let (newest, of_first, of_second) =
+        (catalog(None).await, catalog(Some(1)).await, catalog(Some(2)).await);
+    let outcome = |catalog: &Catalog, target: Target| match catalog.plan(&target, None) {
+        Ok(plan) => format!("follows {}", plan.reach.timeline()),
+        Err(refusal) => refusal.to_string(),
+    };
+    let time = |point: Point| Target::time(point.time);
+    let cases = [
+        (&newest, time(oldest), "follows 3"),
+        (&newest, time(kept), "add --timeline 1,"),
+        (&newest, time(on_first), "add --timeline 1,"),
+        (&newest, time(on_second), "add --timeline 2,"),
+        (&newest, time(on_third), "follows 3"),
+        (&newest, Target::Lsn(oldest.lsn), "follows 3"),
+        (&newest, Target::Lsn(kept.lsn), "add --timeline 1 or --timeline 3"),
+        (&of_second, time(kept), "follows 2"),
+        (&of_second, time(on_first), "add --timeline 1,"),
+        (&of_second, time(on_second), "follows 2"),
+        (&of_first, time(on_first), "follows 1"),
+        (&of_first, time(on_third), "add --timeline 3,"),
+    ];
+    for (catalog, target, expected) in cases {
+        let found = outcome(catalog, target.clone());
+        assert!(found.contains(expected), "{target:?}: {found}, expected {expected}");
+    }
+    assert_eq!([1, 2, 3].map(|n| newest.is_abandoned(Timeline(n))), [true, true, false]);
+    let ranges: Vec<_> = newest.ranges().iter().map(|range| range.window.times).collect();
+    let [(after, _), (_, before)] = ranges[..] else { panic!("{ranges:?}") };
+    assert!(oldest.time.millis() <= before && before < kept.time, "{ranges:?}");
+    assert!(on_second.time < after && after <= on_third.time, "{ranges:?}");
+
+    eprintln!("-- the same when only the later backup leads to the newest timeline");
+    let only_later = newest.plan(&time(on_second), Some(&later.id)).unwrap_err().to_string();
+    assert!(only_later.contains("add --timeline 2,"), "{only_later}");
+}

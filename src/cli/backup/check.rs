@@ -1,0 +1,102 @@
+//! `hactl backup check`: checks and repairs the repositories without a restore.
+
+use std::sync::atomic::Ordering;
+
+use quorate_backup::base::Progress;
+use quorate_backup::check::{self, Options, Problem, Report, RepositoryReport};
+use quorate_backup::keep::Place;
+use serde::Serialize;
+
+use super::list::ranges_text;
+use super::{Known, failed, watched};
+use crate::backups;
+use crate::cli::failure::Failure;
+use crate::cli::output::{self, Format, bytes};
+
+/// Maximum number of findings printed for one repository. JSON output has more.
+const FINDINGS_SHOWN: usize = 10;
+
+#[derive(Debug, Serialize)]
+struct Checked {
+    cluster: String,
+    system: String,
+    healthy: bool,
+    #[serde(flatten)]
+    report: Report,
+}
+
+pub(super) async fn check(
+    known: &Known,
+    cluster: Option<&str>,
+    repair: bool,
+    format: Format,
+) -> Result<(), Failure> {
+    // A repository that --repository selects may be empty, and is repaired from the others.
+    let sites = backups::sites(&known.backup).map_err(failed)?;
+    let all = Known { sites, repository: None, ..known.clone() };
+    let mut checked = Vec::new();
+    for (cluster, system) in all.places(cluster).await? {
+        let opened = all.open(&cluster, &system).await?;
+        let sites = opened.sites.widened(&all.sites).map_err(failed)?;
+        let place = Place { sites, ..opened };
+        let mut options = Options::all(&place.sites, backups::plan(&known.backup).window);
+        (options.repair, options.bytes_per_second) = (repair, known.backup.bytes_per_second_max);
+        options.repositories.retain(|index| known.repository.is_none_or(|one| one == *index));
+        let progress = Progress::default();
+        let read = || format!("{cluster}: {} read", bytes(progress.done.load(Ordering::Relaxed)));
+        let report = watched(check::check(&place, &options, &progress), format, read).await;
+        let report = report.map_err(failed)?;
+        checked.push(Checked { cluster, system, healthy: report.is_healthy(), report });
+    }
+    if checked.is_empty() {
+        return Err(Failure::refused(
+            "there are no backups to check",
+            "check the repository addresses, and that their disks are mounted",
+        ));
+    }
+    output::value(format, &checked, || checked.iter().map(text).collect())?;
+    let Some(Checked { cluster, report, .. }) = checked.iter().find(|one| !one.healthy) else {
+        return Ok(());
+    };
+    let hint = if !report.lost.is_empty() || !report.problems.is_empty() {
+        "take a new base backup with `hactl backup now`; `hactl backup list` shows what can still be restored"
+    } else if repair {
+        "fix the repository, and run `hactl backup check` again"
+    } else {
+        "run `hactl backup check` without --no-repair"
+    };
+    Err(Failure::refused(format!("the repositories of {cluster} are not intact"), hint))
+}
+
+fn text(Checked { cluster, system, report, .. }: &Checked) -> String {
+    let repositories: String = report.repositories.iter().map(repository_text).collect();
+    let not_stored =
+        report.not_stored.iter().map(|why| format!("the report was not stored: {why}"));
+    let problems = report.loss().into_iter().chain(not_stored);
+    let problems: String = problems.map(|line| line + "\n").collect();
+    format!("{cluster} (system {system})\n{repositories}{problems}")
+}
+
+fn repository_text(report: &RepositoryReport) -> String {
+    let mut lines = vec![report.summary().unwrap_or_else(|| {
+        let state = match report.damaged + report.missing {
+            0 => "is intact".to_owned(),
+            count => format!("has {count} bad objects that no other repository can replace"),
+        };
+        let (name, read) = (&report.repository, bytes(report.bytes));
+        format!("repository {name} {state}: {} objects, {read} read", report.objects)
+    })];
+    for finding in report.findings.iter().take(FINDINGS_SHOWN) {
+        let problem = if finding.problem == Problem::Damaged { "damaged" } else { "missing" };
+        let outcome = match (finding.repaired, finding.detail.as_str()) {
+            (true, _) => ", repaired".to_owned(),
+            (false, "") => String::new(),
+            (false, detail) => format!(" ({detail})"),
+        };
+        lines.push(format!("  {}: {problem}{outcome}", finding.object));
+    }
+    if report.error.is_none() {
+        lines.push(format!("  alone it restores {}", ranges_text(&report.restorable)));
+    }
+    lines.into_iter().map(|line| line + "\n").collect()
+}

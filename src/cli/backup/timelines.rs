@@ -1,0 +1,106 @@
+//! `hactl backup timelines`: the timelines in the repositories, and what each can restore.
+
+use quorate_backup::check::TimeRange;
+use quorate_backup::keep::{Catalog, TimelineInfo};
+use serde::Serialize;
+
+use super::Known;
+use crate::cli::failure::Failure;
+use crate::cli::output::{self, Format};
+use crate::cli::table::{Column, Screen, Text, render};
+use crate::domain::types::{Lsn, Timeline};
+
+#[derive(Debug, Serialize)]
+struct ClusterTimelines {
+    cluster: String,
+    system: String,
+    timelines: Vec<TimelineRow>,
+}
+
+#[derive(Debug, Serialize)]
+pub(super) struct TimelineRow {
+    pub(super) timeline: Timeline,
+    parent: Option<Timeline>,
+    /// Where it forked from its parent.
+    fork_lsn: Option<Lsn>,
+    began_unix_ms: Option<u64>,
+    pub(super) state: State,
+    /// What a restore along it can reach, newest first.
+    pub(super) restorable: Vec<TimeRange>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum State {
+    /// A restore follows it by default.
+    Current,
+    /// All of it leads to the current timeline.
+    Ancestor,
+    /// It has commits that the current timeline does not.
+    Abandoned,
+}
+
+/// The timelines of a catalog, oldest first.
+pub(super) fn rows(catalog: &Catalog) -> Vec<TimelineRow> {
+    let row = |(&timeline, info): (&Timeline, &TimelineInfo)| TimelineRow {
+        timeline,
+        parent: info.history.parent(),
+        fork_lsn: info.history.parent().map(|_| info.history.start()),
+        began_unix_ms: info.began.map(|at| at.millis().0),
+        state: match catalog.is_abandoned(timeline) {
+            true => State::Abandoned,
+            false if catalog.followed() == Some(timeline) => State::Current,
+            false => State::Ancestor,
+        },
+        restorable: catalog.ranges_of(timeline).into_iter().map(TimeRange::from).collect(),
+    };
+    catalog.timelines.iter().map(row).collect()
+}
+
+pub(super) async fn timelines(
+    known: &Known,
+    cluster: Option<&str>,
+    format: Format,
+) -> Result<(), Failure> {
+    let mut all = Vec::new();
+    for (cluster, system) in known.places(cluster).await? {
+        let place = known.open(&cluster, &system).await?;
+        let timelines = rows(&known.catalog(&place, &cluster, None).await?);
+        all.push(ClusterTimelines { cluster, system, timelines });
+    }
+    output::value(format, &all, || match all.is_empty() {
+        true => "there are no backups yet\n".to_owned(),
+        false => all.iter().map(table).collect::<Vec<_>>().join("\n"),
+    })
+}
+
+const COLUMNS: [Column; 6] = [
+    Column::new("TIMELINE"),
+    Column::new("STATE"),
+    Column::new("PARENT"),
+    Column::new("FORK"),
+    Column::new("RESTORABLE FROM"),
+    Column::new("TO"),
+];
+
+fn table(of: &ClusterTimelines) -> String {
+    let mut rows: Vec<Vec<Text>> = Vec::new();
+    for one in &of.timelines {
+        let or_dash = |value: Option<String>| value.unwrap_or_else(|| "-".to_owned());
+        let mut head = [
+            one.timeline.to_string(),
+            format!("{:?}", one.state).to_lowercase(),
+            or_dash(one.parent.map(|parent| parent.to_string())),
+            or_dash(one.fork_lsn.map(|lsn| lsn.to_string())),
+        ];
+        let times = |range: &TimeRange| [range.from_unix_ms, range.to_unix_ms].map(output::time);
+        let mut ranges: Vec<_> = one.restorable.iter().rev().map(times).collect();
+        if ranges.is_empty() {
+            ranges.push(["-", "-"].map(str::to_owned));
+        }
+        for range in ranges {
+            rows.push(std::mem::take(&mut head).into_iter().chain(range).map(Text::from).collect());
+        }
+    }
+    format!("{} (system {})\n{}", of.cluster, of.system, render(&COLUMNS, &rows, Screen::stdout()))
+}

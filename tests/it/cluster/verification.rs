@@ -1,0 +1,110 @@
+//! Damage in repositories: `backup verify` and `backup check` find and repair it, and it does not
+//! block a restore to an earlier time.
+
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+
+use crate::support::{Cluster, HEAL, Options, restored, until};
+
+/// The objects of one kind in a repository, in the order of their names.
+fn objects(dir: &Path, kind: &str) -> Vec<PathBuf> {
+    let paths = std::fs::read_dir(dir).expect("a directory").flatten().map(|entry| entry.path());
+    let below = |path: PathBuf| if path.is_dir() { objects(&path, kind) } else { vec![path] };
+    let is_of_kind = |path: &PathBuf| path.iter().any(|part| part == kind);
+    let mut all: Vec<_> = paths.flat_map(below).filter(is_of_kind).collect();
+    all.sort();
+    all
+}
+
+fn overwrite(object: &Path) {
+    let file = std::fs::File::options().write(true).open(object).expect("an object");
+    file.write_all_at(b"damaged", 20).expect("a write");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn damage_is_found_repaired_and_restored_around() {
+    let dir = restored::place();
+    let [north, south] = ["site", "south"].map(|name| dir.path().join(name));
+    std::fs::create_dir(&south).expect("mkdir");
+    let backup =
+        restored::section(dir.path(), 0) + &format!("\n[[backup.site]]\naddress = {south:?}");
+    let options = Options { nodes: 1, member: vec![backup.clone()], ..Options::default() };
+    let cluster = &Cluster::start("damage_is_found", &options).await;
+    let (conn, config) = (cluster.superuser(0).await, cluster.nodes[0].config());
+    let config = config.to_str().expect("UTF-8");
+    let on_node = async |arguments: &[&str]| {
+        cluster.hactl(&[arguments, &["--config", config]].concat()).await
+    };
+    // Production limits that would stop pg_amcheck.
+    conn.must("ALTER DATABASE template1 SET statement_timeout = 1").await;
+    conn.must("ALTER DATABASE template1 SET default_transaction_read_only = on").await;
+    until("there is a backup", HEAL, || async {
+        (on_node(&["backup", "now", "--fast"]).await.code == 0).then_some(())
+    })
+    .await;
+    let refused = on_node(&["backup", "now", "--repository", "1"]).await;
+    assert!(refused.code == 2 && refused.stderr.contains("writes to all"), "{refused:?}");
+
+    eprintln!("-- the packs of the second repository are damaged");
+    objects(&south, "pack").iter().for_each(|pack| overwrite(pack));
+    let host = restored::restore_config(cluster, dir.path(), &backup);
+    let on_host = async |arguments: &[&str]| {
+        restored::hactl_elsewhere(&[arguments, &["--config", &host]].concat()).await
+    };
+    let found = on_host(&["backup", "check", "--no-repair", "-o", "json"]).await;
+    let report: serde_json::Value = serde_json::from_str(&found.stdout).expect("JSON");
+    let restorable = |index: usize| report[0]["repositories"][index]["restorable"].get(0).is_some();
+    assert!(found.code == 1 && restorable(0) && !restorable(1), "{found:?}");
+    let verified = on_node(&["backup", "verify"]).await;
+    let has_all = ["is good", "pg_amcheck", "repaired"].iter().all(|w| verified.stdout.contains(w));
+    assert!(verified.code == 0 && has_all, "{verified:?}");
+    let list = on_host(&["backup", "list"]).await;
+    assert!(list.stdout.contains("repaired"), "{list:?}");
+    until("the alarm names the repository", HEAL, || async {
+        let status = cluster.hactl(&["status", "-o", "json"]).await;
+        status.stdout.contains(&format!("repository {}: ", south.display())).then_some(())
+    })
+    .await;
+
+    eprintln!("-- WAL is damaged in the middle and at the end, in both repositories");
+    let write = async |id: i64| {
+        conn.must(&format!("INSERT INTO q_rows (id) VALUES ({id})")).await;
+        let time = conn.must("SELECT clock_timestamp()").await;
+        restored::is_sent(cluster).await;
+        time
+    };
+    let time = write(1).await;
+    write(2).await;
+    let before = objects(&north, "wal");
+    write(3).await;
+    let after = write(4).await;
+    write(5).await;
+    write(6).await;
+    cluster.nodes[0].kill_everything().await;
+    let mut wal = objects(&north, "wal");
+    // An upload that the kill interrupted is no object.
+    wal.retain(|path| !before.contains(path) && !path.to_string_lossy().contains('#'));
+    let in_south = |path: &Path| south.join(path.strip_prefix(&north).expect("below it"));
+    for object in [&wal[0], &wal[wal.len() - 1]] {
+        std::fs::write(object, "").expect("a write");
+        std::fs::write(in_south(object), "").expect("a write");
+    }
+    let into = dir.path().join("restored");
+    let into = into.to_str().expect("UTF-8");
+    let restore =
+        async |more: &[&str]| on_host(&[&["restore", "--into", into], more].concat()).await;
+    let done = restore(&["--time", &time, "--repository", "2"]).await;
+    assert_eq!(done.code, 0, "{done:?}");
+    assert_eq!(restored::rows(dir.path(), into), [1].into());
+    let refused = restore(&["--time", &after]).await;
+    assert!(refused.code == 1 && refused.stderr.contains("can be reached"), "{refused:?}");
+    let short = restore(&[]).await;
+    assert!(short.code == 0 && short.stderr.contains("LACKS WHAT WAS COMMITTED"), "{short:?}");
+    assert_eq!(restored::rows(dir.path(), into), [1, 2].into());
+    let found = on_host(&["backup", "check"]).await;
+    assert!(found.code == 1 && found.stdout.contains("in every repository"), "{found:?}");
+    for command in ["list", "timelines"] {
+        let shown = on_host(&["backup", command]).await;
+        assert!(shown.code == 0 && shown.stdout.starts_with("main "), "{shown:?}");
+    }
+}
