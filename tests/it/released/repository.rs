@@ -18,9 +18,10 @@ use crate::support::{Hactl, postgres_program, put, restored};
 const MAJOR: u32 = 15;
 const SYSTEM: &str = "7723576437890007075";
 const SECRET: &str = "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
-const CHECKSUM: &str = "SELECT count(*), md5(string_agg(t::text, ',' ORDER BY id)) FROM accounts t";
+pub(super) const CHECKSUM: &str =
+    "SELECT count(*), md5(string_agg(t::text, ',' ORDER BY id)) FROM accounts t";
 
-fn has_fixture_major() -> bool {
+pub(super) fn has_fixture_major() -> bool {
     let version = Command::new(postgres_program("postgres")).arg("--version").output().unwrap();
     String::from_utf8_lossy(&version.stdout).contains(&format!("(PostgreSQL) {MAJOR}."))
 }
