@@ -141,7 +141,11 @@ pub async fn restore(
     let (user, data) = (job.user.clone(), job.data.clone());
     let end = tokio::task::spawn_blocking(move || acting(user.as_ref(), &data, end));
     end.await.map_err(|_| Error::Stopped)??;
-    Ok(manifest.summary.clone())
+    let summary = manifest.summary.clone();
+    // The file list of a large cluster would otherwise stay resident during the WAL replay.
+    drop(manifest);
+    crate::return_memory();
+    Ok(summary)
 }
 
 /// Does some of the work at `data` with the rights that it is to have.
