@@ -122,7 +122,7 @@ pub async fn copy(config: &Config, order: &Order) -> Result<(), Error> {
     quorate_backup::spare_memory();
     let (sites, progress) = (super::sites(backup)?, Arc::new(Progress::default()));
     let copied = async {
-        let place = Place::of(&member, &order.system, &sites).await?;
+        let place = Place::read_for(&member, &order.system, &sites).await?;
         from_sites(config, order, (own, &user), (&place, backup.threads), &progress).await
     };
     tokio::select! {
