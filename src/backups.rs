@@ -13,6 +13,9 @@
 //!   fetch    how its PostgreSQL gets the log: `hanode fetch-log`
 //!   follow   the data of a member whose cluster another data centre leads
 //!   stream   how that gets the log from the primary there
+//!   hot_standby, replay_state, polling   its server's settings, its lag, and when it polls the repository
+//!   promotion      the test start before a promotion takes the repositories over
+//!   configuration  the cluster configuration in the repository
 //!   copy     the data of a new member, instead of a copy of another one: `hanode copy`
 //!   tool     the same by a tool of the operator's
 //! ```
@@ -22,12 +25,17 @@
 
 mod beside;
 mod command;
+pub mod configuration;
 pub mod copy;
 pub mod fetch;
 pub mod follow;
+mod hot_standby;
 mod limits;
 pub mod paused;
+mod polling;
+pub mod promotion;
 pub mod recover;
+mod replay_state;
 pub mod signals;
 pub mod spool;
 mod stream;
@@ -196,7 +204,8 @@ pub async fn run(config: &Config) -> Result<(), Error> {
     // With a command alone the tool has a place of its own.
     if !backup.sites.is_empty() {
         let (sites, plan) = (sites(backup)?, plan(backup));
-        let key = backup.key_file.as_deref().map(key).transpose()?;
+        // Followers read the file for each attempt. A wrong path is an error at once.
+        backup.key_file.as_deref().map(key).transpose()?;
         for (member, settings) in members(config)?.into_iter().zip(&config.members) {
             if settings.follow {
                 tokio::spawn(follow::keep(Follower {
@@ -204,11 +213,20 @@ pub async fn run(config: &Config) -> Result<(), Error> {
                     own: settings.clone(),
                     threads: backup.threads,
                     sites: sites.clone(),
-                    key: key.clone(),
+                    key_file: backup.key_file.clone(),
+                    state_dir: config.member_state_dir(settings),
+                    archive_interval: backup.archive_interval,
                     endpoints: endpoints(config),
                     known: Arc::default(),
                 }));
             }
+            let initial = config.clusters.get(&settings.cluster).cloned();
+            tokio::spawn(configuration::keep(
+                member.clone(),
+                sites.clone(),
+                endpoints(config),
+                initial,
+            ));
             let ground = trial::Ground::of(settings, config, backup);
             tokio::spawn(trial::make_room(ground.clone()));
             let tries = trial::by_itself(ground);

@@ -9,6 +9,7 @@ use crate::domain::clusters::ClustersChange;
 use crate::domain::command::Change;
 use crate::domain::membership::MembershipChange;
 use crate::domain::observation::{Condition, Observations, Observed};
+use crate::domain::specification::{Destination, StoredSpec};
 use crate::domain::state::Phase;
 use crate::domain::token::Token;
 use crate::domain::types::{ClusterName, MemberName};
@@ -182,10 +183,38 @@ impl Operations {
             Some(Condition::Adoptable(found)) => found.left_out.clone(),
             _ => Vec::new(),
         };
+        // Restored data brings the cluster configuration with it.
+        let mut stored: Option<StoredSpec> = match report {
+            Some(Condition::Adoptable(found)) => {
+                found.stored.as_deref().and_then(|json| serde_json::from_str(json).ok())
+            }
+            _ => None,
+        };
+        let mut spec = agreed.spec.clone();
+        if let Some(stored) = &mut stored {
+            // The files were written from it, and the operator may have edited them since.
+            stored.spec.parameters.extend(adoption.parameters.clone());
+            (stored.spec.hba, stored.spec.ident) = (adoption.hba.clone(), adoption.ident.clone());
+            let merged = stored.merge_into(Destination {
+                spec: &agreed.spec,
+                ran_before: state
+                    .removed_clusters
+                    .iter()
+                    .any(|r| r.name == cluster && r.epoch.0 > 0),
+                members: agreed.members.len().max(agreed.spec.bootstrap_members.len()),
+                level: state.level,
+            });
+            // Those of parameters are listed below.
+            let is_parameter = |line: &String| {
+                adoption.parameters.keys().any(|name| line.starts_with(&format!("{name} = ")))
+            };
+            left_out.extend(merged.left_out.into_iter().filter(|line| !is_parameter(line)));
+            spec = merged.spec;
+        }
         // What the specification says already stays.
         let mut parameters = adoption.parameters.clone();
         parameters.retain(|name, value| {
-            let own = agreed.spec.parameters.get(name).filter(|own| *own != value);
+            let own = spec.parameters.get(name).filter(|own| *own != value);
             let other = |own| format!("{name} = {value}: the cluster's specification has {own}");
             left_out.extend(own.map(other));
             own.is_none()
@@ -201,10 +230,25 @@ impl Operations {
             problems: Vec::new(),
             steps: steps(&seen),
             first_epoch: adoption.base.max(adoption.epoch).next().0,
+            stored_configuration: stored.as_ref().map(StoredSpec::describe).unwrap_or_default(),
         };
-        let command = Command { cluster, at: self.source.wall(), change: Change::Adopt(adoption) };
-        let outcome = trial(&state, &command);
-        answer.problems = self.decide(command, outcome, request.dry_run, None).await?;
+        let (expect_revision, by) = (agreed.spec_revision, adoption.by.clone());
+        let update =
+            (spec != agreed.spec).then_some(Change::UpdateSpec { expect_revision, spec, by });
+        let at = self.source.wall();
+        let changes = update.into_iter().chain([Change::Adopt(adoption)]);
+        let commands: Vec<_> =
+            changes.map(|change| Command { cluster: cluster.clone(), at, change }).collect();
+        // Both are tried first, so a refused adoption leaves the configuration as it was.
+        let mut scratch = ControlState::clone(&state);
+        let outcome =
+            commands.iter().try_for_each(|command| match apply(&mut scratch, NOWHERE, command) {
+                Reply::Rejected(rejection) => Err(rejection),
+                Reply::Applied { .. } | Reply::Nothing => Ok(()),
+            });
+        for command in commands {
+            answer.problems = self.decide(command, outcome.clone(), request.dry_run, None).await?;
+        }
         Ok(answer)
     }
 

@@ -16,7 +16,7 @@ use crate::domain::command::Change;
 use crate::domain::libraries;
 use crate::domain::observation::Observations;
 use crate::domain::specification::{Problem, differences, problems};
-use crate::domain::state::{ClusterSpec, ClusterState};
+use crate::domain::state::{ClusterSpec, ClusterState, Phase};
 use crate::domain::types::ClusterName;
 use crate::pb::v1;
 
@@ -107,7 +107,9 @@ impl Operations {
         if state.level < spec.level() {
             return Err(AccessProblem::OldNodes.into());
         }
-        if spec.encryption_required && !cluster.spec.encryption_required {
+        // Before there is data no server runs that could say whether it encrypts.
+        let has_servers = cluster.phase != Phase::AwaitingMembers;
+        if spec.encryption_required && !cluster.spec.encryption_required && has_servers {
             let seen = view.clusters.get(&name).map(|c| &c.observations);
             refuse(seen.and_then(plain_members).into_iter().collect())?;
         }

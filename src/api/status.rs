@@ -116,6 +116,10 @@ pub(super) fn timeless(status: &v1::Status) -> v1::Status {
         }
         for member in &mut cluster.members {
             member.report_age_ms = member.report_age_ms.map(|_| 0);
+            // In whole seconds: proxies route by it.
+            if let Some(following) = &mut member.following {
+                following.lag_ms /= 1000;
+            }
         }
     }
     status

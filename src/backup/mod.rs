@@ -27,6 +27,7 @@
 
 pub mod base;
 pub mod check;
+pub mod configuration;
 mod error;
 pub mod export;
 pub mod files;

@@ -1,28 +1,36 @@
-//! A member whose cluster is led in another data centre: its data follows the backups of that, so that it is seconds old
-//! when the cluster is promoted here.
+//! A member of a standby cluster: it replays the WAL of a cluster in another control plane, from the repository or by
+//! streaming, and serves reads.
 //!
-//! PostgreSQL runs as a standby that gets its log from the sites, or streams, and lets no client in. That happens only while
-//! the cluster waits for its members here: from its adoption on the data is the agent's.
+//! This happens only while the cluster waits for its members here. From its adoption on the data is the agent's.
 
+mod watch;
+
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use quorate_backup::Sites;
 use quorate_backup::base::{Backups, Summary};
 use quorate_backup::keep::{End, Member, Place};
-use quorate_backup::log::{Reach, now, timelines};
+use quorate_backup::log::{Reach, now};
 use quorate_backup::restore::{self, Target, choose, find};
-use quorate_backup::{Keys, Sites};
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
-use super::recover::{self, Order, Watched, server_at};
+use self::watch::{KnownEnd, Sources, Watch};
+use super::configuration::{self, Current};
+use super::hot_standby::{HotStandby, Mode, raise};
+use super::promotion;
+use super::recover::{self, Order, Watched};
+use super::spool::is_in_use;
 use super::stream::Stream;
 use crate::client::{self, Client};
 use crate::config;
 use crate::domain::backup::{Coverage, Note};
 use crate::domain::lineage::{Lineage, Relation};
+use crate::domain::state::ClusterSpec;
 use crate::domain::types::{Epoch, Lsn, WallMillis};
 use crate::pb::v1::{self, ClusterPhase};
 use crate::postgres::adopt::end_of_checkpoint;
@@ -30,19 +38,18 @@ use crate::postgres::binaries::Binaries;
 use crate::postgres::controldata::{self, ClusterState, ControlData, DataDirectory};
 use crate::postgres::history::{self, History};
 use crate::postgres::os_user::OsUser;
-use crate::postgres::sql::Session;
+
 use crate::small_file;
 
-/// How often is looked whether it is still to follow, and whom.
-const LOOK: Duration = Duration::from_secs(3);
-/// How often the agent is told how far it is.
-const SAY: Duration = Duration::from_secs(1);
-/// Longest wait for PostgreSQL and for the control plane.
-const ANSWER: Duration = Duration::from_secs(5);
-/// Replay that does not move for so long has come to the end of the log.
-const REST: Duration = Duration::from_secs(4);
-/// How often it is looked whether replay that rests stands before a hole: that lists the log at the sites.
-const HOLE_LOOK: Duration = Duration::from_secs(60);
+/// How often the control plane is asked whether the member still follows.
+const CONTROL_INTERVAL: Duration = Duration::from_secs(3);
+/// Timeout for PostgreSQL and for the control plane.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// Longest pause after attempts that failed. Each attempt reads the repository.
+const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(30);
+/// Bounds of the time until a server that did not start with the cluster's settings tries them again.
+const READS_RETRY_MIN: Duration = Duration::from_secs(30);
+const READS_RETRY_MAX: Duration = Duration::from_secs(3600);
 /// Most letters of who asks, for the history.
 const BY_MAX: usize = 90;
 /// After so many starts that failed the data is restored anew.
@@ -54,8 +61,12 @@ pub(super) struct Follower {
     pub(super) own: config::Member,
     pub(super) threads: usize,
     pub(super) sites: Sites,
-    /// The key as it was printed.
-    pub(super) key: Option<String>,
+    /// The file with the printed key. It is read for each attempt, so a new key needs no restart.
+    pub(super) key_file: Option<PathBuf>,
+    /// The member's state directory.
+    pub(super) state_dir: PathBuf,
+    /// The shortest time between two polls of the repository.
+    pub(super) archive_interval: Duration,
     /// Where the control plane is asked.
     pub(super) endpoints: Vec<String>,
     pub(super) known: Arc<Known>,
@@ -67,6 +78,24 @@ pub(super) struct Known {
     /// Whether the cluster waits for its members, as the control plane last said.
     awaits: AtomicBool,
     failures: AtomicU32,
+    /// This control plane's configuration of the cluster.
+    configuration: Mutex<Option<Current>>,
+    fallback: Mutex<Option<Fallback>>,
+    /// The highest limits that the WAL has required.
+    floor: Mutex<BTreeMap<&'static str, u64>>,
+}
+
+/// The server did not start with the cluster's settings, and replays without them.
+struct Fallback {
+    mode: Mode,
+    why: String,
+    /// When to try the settings again, and how long that pause is.
+    retry_at: Instant,
+    backoff: Duration,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Whom it follows, and how far.
@@ -80,25 +109,48 @@ struct Course {
     backups: Vec<Summary>,
 }
 
+impl Course {
+    /// What can be restored, without the state of the server.
+    fn coverage(&self, leader: &str) -> Coverage {
+        Coverage {
+            looked: now(),
+            from: Some(self.window.0),
+            until: Some(self.window.1),
+            base: self.base,
+            follows: Some(leader.to_owned()),
+            ..Coverage::default()
+        }
+    }
+
+    fn end(&self) -> KnownEnd {
+        let backup_time = self.base.map_or(self.window.0, |base| base.ended);
+        KnownEnd { lsn: self.reach.to, time: self.window.1, backup_time }
+    }
+}
+
 /// Follows for as long as it is asked to.
 pub(super) async fn keep(follower: Follower) {
-    let member = &follower.member;
+    let (member, mut pause) = (&follower.member, CONTROL_INTERVAL);
     loop {
-        if follower.awaits().await {
-            match follower.follow().await {
-                Ok(()) => {}
-                Err(why) => {
-                    warn!(
-                        cluster = member.cluster,
-                        member = member.name,
-                        why,
-                        "does not follow the other data centre"
-                    );
-                    follower.say(Note { problems: vec![why], ..Note::default() }).await;
-                }
-            }
+        let begun = Instant::now();
+        let attempt = match follower.awaits().await {
+            true => follower.follow().await,
+            false => Ok(()),
+        };
+        if attempt.is_ok() || begun.elapsed() > RETRY_BACKOFF_MAX {
+            pause = CONTROL_INTERVAL;
         }
-        sleep(LOOK).await;
+        if let Err(why) = attempt {
+            warn!(
+                cluster = member.cluster,
+                member = member.name,
+                why,
+                "could not follow the primary cluster"
+            );
+            follower.say(Note { problems: vec![why], ..Note::default() }).await;
+            pause = (pause + pause / 4).min(RETRY_BACKOFF_MAX);
+        }
+        sleep(pause).await;
     }
 }
 
@@ -119,7 +171,7 @@ pub(super) fn end(endpoints: Vec<String>, follows: bool) -> End {
                 requested_by: by.chars().take(BY_MAX).collect(),
                 dry_run: false,
             };
-            let Ok(mut client) = Client::new(&endpoints, ANSWER) else { return };
+            let Ok(mut client) = Client::new(&endpoints, REQUEST_TIMEOUT) else { return };
             let call =
                 |mut c: client::Connection, request| async move { c.remove_cluster(request).await };
             if let Err(error) = client.ask(false, &request, call).await {
@@ -168,6 +220,7 @@ pub async fn refill(
         data: data.to_owned(),
         backup: backup.to_owned(),
         owner: Some((user.uid(), user.gid())),
+        user: Some(user.clone()),
         threads,
         ..restore::Job::default()
     };
@@ -181,15 +234,71 @@ fn text(error: impl std::fmt::Display) -> String {
 impl Follower {
     /// Whether the cluster waits for its members. Where nobody says, it is as it was.
     async fn awaits(&self) -> bool {
-        let status = match Client::new(&self.endpoints, ANSWER) {
-            Ok(mut client) => client.status(&self.member.cluster).await.ok(),
-            Err(_) => None,
-        };
-        if let Some(cluster) = status.as_ref().and_then(|status| status.clusters.first()) {
-            let awaits = cluster.phase() == ClusterPhase::AwaitingMembers;
-            self.known.awaits.store(awaits, Ordering::Relaxed);
+        let name = &self.member.cluster;
+        if let Ok(mut client) = Client::new(&self.endpoints, REQUEST_TIMEOUT)
+            && let Ok(status) = client.status("").await
+        {
+            let cluster = status.clusters.iter().find(|cluster| cluster.name == *name);
+            let cluster = cluster.filter(|c| c.phase() == ClusterPhase::AwaitingMembers);
+            self.known.awaits.store(cluster.is_some(), Ordering::Relaxed);
+            let known = self
+                .own_configuration()
+                .map(|own| (own.revision, own.spec.bootstrap_members.len()));
+            match cluster.map(|cluster| (cluster.spec_revision, cluster.members.len())) {
+                None => *lock(&self.known.configuration) = None,
+                current if current == known => {}
+                Some(_) => {
+                    if let Ok(own) = Current::fetch(&mut client, name).await {
+                        *lock(&self.known.configuration) = Some(own);
+                    }
+                }
+            }
         }
         self.known.awaits.load(Ordering::Relaxed)
+    }
+
+    fn own_configuration(&self) -> Option<Current> {
+        lock(&self.known.configuration).clone()
+    }
+
+    /// Whether a server without clients is to restart with the cluster's settings.
+    fn retries_reads(&self, has_changed: bool, is_known: bool) -> bool {
+        match lock(&self.known.fallback).as_mut() {
+            Some(fallback) if is_known && (has_changed || fallback.retry_at <= Instant::now()) => {
+                fallback.mode = Mode::Reads;
+                true
+            }
+            Some(_) => false,
+            None => is_known,
+        }
+    }
+
+    fn reads_problem(&self) -> Option<String> {
+        let fallback = lock(&self.known.fallback);
+        let why = &fallback.as_ref().filter(|fallback| fallback.mode != Mode::Reads)?.why;
+        Some(format!(
+            "PostgreSQL does not start with the cluster's settings, so this member serves no reads and a promotion \
+             would be refused: {why}. Fix the cause, or override the parameter with `hactl config set`"
+        ))
+    }
+
+    /// Continues with fewer settings after a start in `failed` mode. Returns false if there are no fewer.
+    fn fall_back(&self, failed: Mode, why: &str, log: &str) -> bool {
+        let mode = match failed {
+            Mode::Reads | Mode::Rehearsal => Mode::ReplayOnly,
+            Mode::ReplayOnly => Mode::NoLibraries,
+            Mode::NoLibraries => return false,
+        };
+        let mut fallback = lock(&self.known.fallback);
+        let backoff =
+            fallback.as_ref().map_or(READS_RETRY_MIN, |old| (old.backoff * 2).min(READS_RETRY_MAX));
+        let fatal =
+            log.lines().rev().find_map(|line| Some(line.split_once("FATAL:")?.1.trim().to_owned()));
+        let why = fatal.unwrap_or_else(|| {
+            format!("{why}; see the server log in {}", self.own.log_dir.display())
+        });
+        *fallback = Some(Fallback { mode, why, retry_at: Instant::now() + backoff, backoff });
+        true
     }
 
     async fn say(&self, note: Note) {
@@ -204,6 +313,15 @@ impl Follower {
     }
 
     async fn follow(&self) -> Result<(), String> {
+        let Some(_lock) = promotion::lock_for_follower(&self.state_dir).map_err(text)? else {
+            return Ok(());
+        };
+        // After a demotion the agent may still be stopping its server. The agent reports any other server.
+        if is_in_use(&self.own.data_dir)
+            && quorate_backup::restore::server_in(&self.own.data_dir).is_some()
+        {
+            return Ok(());
+        }
         let user = OsUser::resolve(self.own.run_as.as_deref()).map_err(text)?;
         let found = self.data(&user).await?;
         let control = found.as_ref().map(|(_, control)| control);
@@ -225,6 +343,7 @@ impl Follower {
             {
                 return Ok(());
             }
+            self.say(Note { coverage: course.coverage(&course.leader), ..Note::default() }).await;
             self.fill(&course, &user).await?;
         }
         let (binaries, control) = self.data(&user).await?.ok_or("the data is gone")?;
@@ -244,7 +363,31 @@ impl Follower {
         };
         let (cluster, leader) = (&self.member.cluster, &course.leader);
         info!(cluster, member = self.member.name, leader, %timeline, "follows the other data centre");
-        let watched = Watched::default();
+        let (stored, _) = configuration::read_newest(&course.place).await.map_err(text)?;
+        let sources = Sources { own: self.own_configuration(), stored };
+        let spec = sources.merged();
+        let mode =
+            lock(&self.known.fallback).as_ref().map_or(Mode::Reads, |fallback| fallback.mode);
+        let mode = if spec.is_some() { mode } else { mode.max(Mode::ReplayOnly) };
+        let spec = spec.unwrap_or_else(|| ClusterSpec::of(Vec::new()));
+        let server =
+            HotStandby { member: &self.own, state_dir: &self.state_dir, user: &user, mode };
+        raise(&mut lock(&self.known.floor), &control.floor);
+        let floor = lock(&self.known.floor).clone();
+        let adjust = |spool: &Path, options: &mut Vec<(String, String)>| {
+            server.adjust(spool, &spec, &floor, options);
+            server.write_files(spool, &spec, self.archive_interval).map(drop)
+        };
+        let (watched, answered) = (Watched::default(), AtomicBool::new(false));
+        let watch = Watch {
+            follower: self,
+            course: &course,
+            server: &server,
+            watched: &watched,
+            sources: &sources,
+            start: control.redo,
+            answered: &answered,
+        };
         let look = |spool: PathBuf| -> futures_util::future::BoxFuture<'_, ()> {
             let stream = self.own.stream.as_ref().map(|settings| Stream {
                 settings,
@@ -254,12 +397,19 @@ impl Follower {
                 spool: spool.clone(),
                 state: Default::default(),
             });
-            Box::pin(self.watch(&course, control.redo, &watched, spool, stream))
+            Box::pin(watch.run(spool, stream))
         };
-        let followed = recover::follow(&order, &course.place, &watched, &control.floor, look).await;
-        let failures = &self.known.failures;
-        match followed {
+        let followed =
+            recover::follow_with(&order, &course.place, &watched, &floor, &adjust, look).await;
+        let (failures, answered) = (&self.known.failures, answered.load(Ordering::Relaxed));
+        if answered && server.serves_reads() {
+            *lock(&self.known.fallback) = None;
+        }
+        match &followed {
             Ok(()) => failures.store(0, Ordering::Relaxed),
+            // The settings are suspected before the data is.
+            Err(recover::Error::Recovery { why, log })
+                if !answered && self.fall_back(mode, why, log) => {}
             Err(recover::Error::Recovery { .. }) => drop(failures.fetch_add(1, Ordering::Relaxed)),
             Err(_) => {}
         }
@@ -312,15 +462,11 @@ impl Follower {
         if owner.control_plane == self.member.control_plane {
             return Ok(None);
         }
-        let keys = match &self.key {
-            Some(key) => Keys::typed(&sites, key, &[]).await,
-            None => {
-                let secrets: Vec<_> = self.member.secrets.iter().map(String::as_bytes).collect();
-                Keys::open(&sites, &secrets).await
-            }
-        };
-        let keys = keys.map_err(text)?;
-        let place = Place { seal: keys.seal(), sites, keys };
+        let key = self.key_file.as_deref().map(super::key).transpose().map_err(text)?;
+        let secrets = self.member.current_secrets();
+        let opened = Place::read_on_node(&self.member, &system, &sites, key.as_deref(), &secrets);
+        let (place, _) = opened.await.map_err(text)?;
+        place.keys.require_newest().map_err(text)?;
         let reach = place.reach().await.map_err(text)?.ok_or("the sites have no log yet")?;
         let backups = Backups::read(&place.sites, &place.seal).await.map_err(text)?.readable;
         let choice = choose(&backups, &reach, &Target::Latest).map_err(text)?;
@@ -349,94 +495,8 @@ impl Follower {
         info!(cluster, member, backup, "is restored, to follow the other data centre");
         refill(&self.own.data_dir, user, self.threads, place, backup).await.map_err(text)?;
         self.known.failures.store(0, Ordering::Relaxed);
+        *lock(&self.known.fallback) = None;
         Ok(())
-    }
-
-    /// Tells how far it is, until something else is to be done. Its replay began at `start`.
-    async fn watch(
-        &self,
-        course: &Course,
-        start: Lsn,
-        watched: &Watched,
-        spool: PathBuf,
-        mut stream: Option<Stream<'_>>,
-    ) {
-        let mut session = Session::new(server_at(spool), ANSWER);
-        let ask = "SELECT pg_last_wal_replay_lsn() AS here, pg_is_wal_replay_paused() AS waits, \
-                   EXISTS (SELECT FROM pg_stat_wal_receiver WHERE status = 'streaming') AS streams, \
-                   (extract(epoch FROM pg_last_xact_replay_timestamp()) * 1000)::bigint::text AS committed";
-        let (mut looked, mut moved) = (Instant::now(), (Lsn(0), Instant::now()));
-        let (mut ends, mut leader, mut listed) = (false, course.leader.clone(), Instant::now());
-        loop {
-            let row = session.row(ask).await;
-            let here = row.as_ref().ok().and_then(|row| row.lsn("here").ok());
-            // Where the log asks for more connections and the like than there are, PostgreSQL waits.
-            if row.as_ref().is_ok_and(|row| row.flag("waits").unwrap_or(false)) {
-                return;
-            }
-            let streams = row.as_ref().is_ok_and(|row| row.flag("streams").unwrap_or(false));
-            let committed = row.ok().and_then(|row| {
-                row.optional("committed").ok()?.and_then(|ms| ms.parse().ok()).map(WallMillis)
-            });
-            if here.is_some_and(|here| here != moved.0) {
-                moved = (here.unwrap_or_default(), Instant::now());
-            }
-            if ends && moved.1.elapsed() > REST {
-                return;
-            }
-            let until = committed.max(Some(course.window.1));
-            let coverage = Coverage {
-                looked: now(),
-                from: Some(course.window.0),
-                until,
-                base: course.base,
-                follows: Some(leader.clone()),
-                streams,
-                ..Coverage::default()
-            };
-            self.say(Note {
-                coverage,
-                problems: watched
-                    .told()
-                    .into_iter()
-                    .chain(stream.as_ref().and_then(Stream::problem))
-                    .collect(),
-                ..Note::default()
-            })
-            .await;
-            if !ends && looked.elapsed() > LOOK {
-                looked = Instant::now();
-                if !self.awaits().await {
-                    return;
-                }
-                let sites = &course.place.sites;
-                if let Ok(Some(owner)) = sites.owner().await {
-                    leader = owner.control_plane;
-                }
-                // All that is there is replayed before the promotion.
-                ends = leader == self.member.control_plane;
-                let own = Some(course.reach.timeline());
-                let newest = timelines(sites).await.ok().and_then(|mut all| all.pop_last());
-                if !ends && newest > own {
-                    return;
-                }
-                if !ends && moved.1.max(listed).elapsed() > HOLE_LOOK {
-                    listed = Instant::now();
-                    let reach = course.place.reach().await.ok().flatten();
-                    if reach.is_some_and(|reach| moved.0.max(start) < reach.from) {
-                        return;
-                    }
-                }
-                if let Some(stream) = stream.as_mut().filter(|_| !ends && here.is_some()) {
-                    stream.keep(&mut session, !leader.is_empty(), streams).await;
-                }
-            }
-            // A data centre that was taken for lost may go on writing for ever.
-            if let Some(stream) = stream.as_mut().filter(|_| ends) {
-                stream.keep(&mut session, false, streams).await;
-            }
-            sleep(SAY).await;
-        }
     }
 }
 

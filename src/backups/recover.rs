@@ -319,21 +319,6 @@ async fn halt_at(order: &Order<'_>, place: &Place, watched: &Watched) -> Result<
 /// Changes the `-c` options of a server just before it starts. It is given the directory beside the data.
 pub type Adjust<'a> = &'a (dyn Fn(&Path, &mut Vec<(String, String)>) -> io::Result<()> + Sync);
 
-/// Replays the log as it comes to the sites, for as long as `look` takes: once it can, the server answers reads at the socket in the
-/// directory that it is told. It has at least these settings, as the log asks of a standby.
-///
-/// # Errors
-/// PostgreSQL cannot go on from this data.
-pub(super) async fn follow<'a, T>(
-    order: &Order<'_>,
-    place: &Place,
-    watched: &Watched,
-    least: &BTreeMap<&'static str, u64>,
-    look: impl FnOnce(PathBuf) -> BoxFuture<'a, T>,
-) -> Result<T, Error> {
-    follow_with(order, place, watched, least, &|_, _| Ok(()), look).await
-}
-
 /// Runs a standby that replays WAL as it arrives, until `look` returns. It has at least the limits `least`.
 ///
 /// # Errors

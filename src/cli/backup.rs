@@ -5,6 +5,7 @@
 
 mod accept;
 mod check;
+mod config;
 mod export;
 mod key;
 mod list;
@@ -82,6 +83,8 @@ enum Order {
     RotateKey(key::RotateArgs),
     /// Use an empty or different location in place of the repository that was there, on all members
     AcceptRepository(accept::AcceptArgs),
+    /// Print the cluster configuration that the repository stores
+    Config(config::ConfigArgs),
     /// Have a cluster that was restored into a new control plane go on with the backups of the lost one
     Resume(ResumeArgs),
 }
@@ -111,6 +114,7 @@ impl Order {
                 | Self::Verify { .. }
                 | Self::Export(_)
                 | Self::ExportWal(_)
+                | Self::Config(_)
         )
     }
 }
@@ -282,6 +286,7 @@ pub(super) async fn run(
         Order::Retention(system) => retention::show(system, &known, cluster, format).await,
         Order::Keep(args) => retention::keep(args, &known, cluster, format).await,
         Order::Expire(args) => retention::expire(args, &known, cluster, format).await,
+        Order::Config(args) => config::run(args, &known, cluster, format).await,
         Order::Resume(args) => resume::run(args, &known, cluster, format).await,
         Order::Key => key::key(&known, cluster).await,
         Order::RotateKey(args) => key::rotate(args, &known, cluster, format).await,

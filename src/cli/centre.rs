@@ -4,7 +4,10 @@
 //! only its owner writes there, and a promotion takes that over. A demotion ends the cluster here with its whole log at the
 //! sites, and gives it up; the token says how far that log goes. What has followed is then adopted like any other data.
 
+mod preflight;
+
 use std::cmp::Ordering::{Equal, Greater, Less};
+use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -17,6 +20,7 @@ use quorate_backup::{Keys, Owner, Sites};
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
+use self::preflight::Configuration;
 use super::Context;
 use super::backup::{File, Known, failed, watched};
 use super::clusters::{send, send_adoption};
@@ -26,12 +30,14 @@ use super::in_place::member_of;
 use super::operate::{refuse_on, requested_by};
 use super::output;
 use super::restore::reach;
+use crate::backups::configuration::Current;
 use crate::backups::follow::{is_of, refill};
+use crate::backups::promotion::FollowerPause;
 use crate::backups::recover::{Order, Watched, recover};
 use crate::backups::spool::is_in_use;
 use crate::client;
 use crate::config::{Config, Member};
-use crate::domain::types::{Lsn, Timeline};
+use crate::domain::types::{Epoch, Lsn, Timeline};
 use crate::pb::v1::{self, ClusterPhase};
 use crate::postgres::adopt::end_of_checkpoint;
 use crate::postgres::binaries::{Binaries, major_of};
@@ -61,7 +67,10 @@ pub(super) struct PromoteArgs {
     /// The member of this node that becomes the primary, if there are several
     #[arg(long, value_name = "MEMBER")]
     member: Option<String>,
-    /// Only check, and change nothing
+    /// Set a PostgreSQL parameter of the promoted cluster, such as shared_buffers=2GB. May be repeated
+    #[arg(long, value_name = "NAME=VALUE")]
+    set: Vec<String>,
+    /// Only check the token and the configuration, without a test start of PostgreSQL
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -185,6 +194,22 @@ impl<'a> Here<'a> {
         controldata::read(&self.binaries, &self.user, &self.own.data_dir).await.map_err(failed)
     }
 
+    /// A replay of all WAL up to the end of `timeline`.
+    fn order<'b>(&'b self, timeline: Timeline, program: &'b Path) -> Order<'b> {
+        Order {
+            data: &self.own.data_dir,
+            others: &[],
+            target: Target::Latest,
+            inclusive: true,
+            cut: None,
+            timeline,
+            segment_bytes: self.control.segment_bytes,
+            binaries: &self.binaries,
+            user: &self.user,
+            program,
+        }
+    }
+
     /// Waits until no PostgreSQL runs on the data.
     async fn stopped(&self, context: &Context) -> Result<(), Failure> {
         let data = &self.own.data_dir;
@@ -232,6 +257,7 @@ pub(super) async fn promote(mut context: Context, args: &PromoteArgs) -> Result<
         watched(finished, context.format, || "the data is restored".to_owned()).await?;
     }
     let here = Here::of(&known, Some(&cluster), Some(&member)).await?;
+    here.place.keys.require_newest().map_err(failed)?;
     let sent = reach(&here.place).await?;
     let ours = here.node.control_plane.clone();
     if here.leader() != ours {
@@ -240,6 +266,11 @@ pub(super) async fn promote(mut context: Context, args: &PromoteArgs) -> Result<
     if is_astray(&here, &here.control, &sent) {
         // Found out before the other data centre is deposed.
         newest_backup(&here.place, &sent).await?;
+    }
+    let mut configuration = Configuration::load(&mut context, &here, &args.set).await?;
+    configuration.submit(&mut context, &cluster, true).await?;
+    if let Some(status) = status.clusters.first() {
+        preflight::check_members(status, &member, &configuration)?;
     }
     let promoted =
         Promoted { cluster: cluster.clone(), member: member.clone(), until_unix_ms: sent.until.0 };
@@ -252,7 +283,7 @@ pub(super) async fn promote(mut context: Context, args: &PromoteArgs) -> Result<
     let question = match args.accept_data_loss {
         true => format!(
             "Lead cluster {cluster} here, as if the other data centre was lost? What was committed there after {until} is \
-             gone, unless {member} has streamed it. If it still runs, the cluster ends there as soon as it sees the sites."
+             gone, unless {member} has streamed it. (An idle cluster uploads WAL only every few minutes.) If it still runs, the cluster ends there as soon as it sees the sites."
         ),
         false => format!("Lead cluster {cluster} here, with {member} as its primary?"),
     };
@@ -261,29 +292,36 @@ pub(super) async fn promote(mut context: Context, args: &PromoteArgs) -> Result<
         false => args.consent.ask(&question)?,
     }
 
-    take(&known, &here, &ours, sent.timeline().max(here.control.newest_timeline())).await?;
+    let state_dir = here.node.member_state_dir(here.own);
+    let pause = FollowerPause::request(&state_dir);
+    let _pause =
+        watched(pause, context.format, || "the standby stops".to_owned()).await.map_err(failed)?;
     here.stopped(&context).await?;
+    if here.leader() != ours {
+        let proof = prove(&mut context, &known, &here, &mut configuration, args).await;
+        if proof.is_err() {
+            output::note(
+                "The repositories have not changed their owner, and this member follows again.",
+            )?;
+        }
+        proof?;
+    }
+
+    let newest = reach(&here.place).await?.timeline().max(here.control().await?.newest_timeline());
+    take(&known, &here, &ours, newest).await?;
     // The other data centre went on until it was deposed.
     let (control, sent) = (here.control().await?, reach(&here.place).await?);
+    let promoted = Promoted { until_unix_ms: sent.until.0, ..promoted };
+    let until = output::time(sent.until.0);
     // An earlier attempt may have come so far.
     if control.state != ClusterState::ShutDown || control.timeline <= sent.timeline() {
         let first = Timeline(here.place.sites.first_timeline().await.map_err(failed)?);
         let aligned = align(&known, &here, &control, &sent, first);
         let comparing = || "data and sites are compared".to_owned();
         let newest = watched(aligned, context.format, comparing).await?;
+        configuration.install(&here)?;
         let program = std::env::current_exe()?;
-        let order = Order {
-            data: &here.own.data_dir,
-            others: &[],
-            target: Target::Latest,
-            inclusive: true,
-            cut: None,
-            timeline: newest,
-            segment_bytes: control.segment_bytes,
-            binaries: &here.binaries,
-            user: &here.user,
-            program: &program,
-        };
+        let order = here.order(newest, &program);
         let (wal, next) = (here.own.data_dir.join("pg_wal"), Timeline(newest.0 + 1));
         match history::fill_below(&wal, newest, first.max(next), &here.user) {
             // An earlier attempt has used the number: PostgreSQL takes the next one.
@@ -294,13 +332,52 @@ pub(super) async fn promote(mut context: Context, args: &PromoteArgs) -> Result<
         let how_far = || format!("log: {} files", replay.files.load(Ordering::Relaxed));
         let replayed = recover(&order, &here.place, &replay);
         watched(replayed, context.format, how_far).await.map_err(failed)?;
+    } else {
+        configuration.install(&here)?;
     }
+    configuration.submit(&mut context, &cluster, false).await?;
     adopt(&mut context, &cluster, &member).await?;
     output::value(context.format, &promoted, || {
         format!(
             "cluster {cluster} is led here, and {member} is its primary, with everything until {until}"
         )
     })
+}
+
+/// Proves that the promotion can finish, while the repositories still belong to their previous owner.
+async fn prove(
+    context: &mut Context,
+    known: &Known,
+    here: &Here<'_>,
+    configuration: &mut Configuration,
+    args: &PromoteArgs,
+) -> Result<(), Failure> {
+    let (control, sent) = (here.control().await?, reach(&here.place).await?);
+    // A primary's own timeline that the repository does not know was never this cluster's.
+    let is_forked = control.newest_timeline() > sent.timeline() && !control.state.is_standby();
+    if is_forked || is_astray(here, &control, &sent) {
+        let restored = restore_newest(known, here.own, &here.place, &sent);
+        watched(restored, context.format, || "the newest backup is restored".to_owned()).await?;
+    }
+    configuration.install(here)?;
+    configuration.submit(context, &here.cluster, true).await?;
+    let required = args.token.map_or(Lsn(0), |token| token.end);
+    preflight::rehearse(context, here, configuration, &sent, required).await?;
+    preflight::check_adoption(context, here).await?;
+    // The replay may have taken hours, in which the cluster was promoted elsewhere.
+    let owner = here.place.sites.owner().await.map_err(failed)?;
+    match owner
+        .filter(|owner| !owner.control_plane.is_empty() && owner.control_plane != here.leader())
+    {
+        None => Ok(()),
+        Some(owner) => Err(Failure::refused(
+            format!(
+                "cluster {} was promoted in control plane {} meanwhile",
+                here.cluster, owner.control_plane
+            ),
+            "promote it in one data center only",
+        )),
+    }
 }
 
 /// Whether the log at the sites does not go on from this data: that has what the other data centre gave up, or ends before
@@ -504,6 +581,9 @@ pub(super) async fn demote(mut context: Context, args: &DemoteArgs) -> Result<()
         ),
     };
     args.consent.ask_for_name(&question, &cluster)?;
+    if runs && !deposed {
+        store_configuration(&mut context, &here).await?;
+    }
     if runs {
         send(&mut context, &v1::RemoveClusterRequest { dry_run: false, ..request }).await?;
     }
@@ -524,6 +604,21 @@ pub(super) async fn demote(mut context: Context, args: &DemoteArgs) -> Result<()
         ),
         None => format!("cluster {cluster} follows control plane {}", here.leader()),
     })
+}
+
+/// Makes sure that the other data center gets a change of the configuration that was made a moment ago.
+async fn store_configuration(context: &mut Context, here: &Here<'_>) -> Result<(), Failure> {
+    let ours = &here.node.control_plane;
+    if here.leader() != ours {
+        return Ok(());
+    }
+    let status = context.client.status(&here.cluster).await?;
+    let epoch = Epoch(status.clusters.first().map_or(0, |cluster| cluster.epoch));
+    let current = Current::fetch(&mut context.client, &here.cluster).await.map_err(failed)?;
+    let stored = current.to_stored(ours, here.node.clusters.get(&here.own.cluster));
+    let sites = here.place.sites.claim(here.owner(ours)).await.map_err(failed)?;
+    let written = quorate_backup::configuration::store(&sites, &here.place.seal, epoch, &stored);
+    written.await.map(drop).map_err(failed)
 }
 
 /// Whether the control plane has the cluster, other than waiting for its members.

@@ -192,6 +192,12 @@ fn adoption_text(answer: &v1::AdoptClusterResponse) -> String {
         answer.timeline,
         answer.first_epoch.max(answer.timeline + 1)
     );
+    if !answer.stored_configuration.is_empty() {
+        text.push_str(&format!(
+            "\n  cluster configuration from the backup repository: {}",
+            answer.stored_configuration
+        ));
+    }
     let mut parameters: Vec<_> = answer.parameters.iter().collect();
     parameters.sort();
     for (name, value) in parameters {

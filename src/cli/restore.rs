@@ -17,6 +17,7 @@ use super::failure::Failure;
 use super::in_place::InPlaceArgs;
 use super::output::{self, Format};
 use super::when;
+use crate::backups::configuration;
 use crate::backups::paused::Paused;
 use crate::backups::recover::{Order, Watched, halt, pause, quote, recover};
 use crate::client::Client;
@@ -443,6 +444,11 @@ pub(super) async fn fill(
         let restored = restore::restore(&job, &place.sites, &place.seal, &progress);
         if let Err(error) = watched(restored, format, || files(&progress)).await {
             return Err(chosen.failure(place, &target, &error).await);
+        }
+        if to.finish != Finish::Member {
+            let warnings =
+                configuration::install_newest(place, &to.data, user).await.map_err(failed)?;
+            warnings.iter().try_for_each(|warning| output::note(warning))?;
         }
     }
     for file in standalone::detach(&to.data, user, Some(&to.settings)).map_err(failed)? {

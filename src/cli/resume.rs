@@ -4,21 +4,30 @@
 //! and its key is wrapped for the lost secret. No node changes either by itself: a copy that somebody has restored beside
 //! a running cluster looks the same.
 
+use std::time::Duration;
+
 use clap::Args;
 use quorate_backup::keep::Place;
 use quorate_backup::{Keys, Owner, log};
 use serde::Serialize;
+use tokio::time::{Instant, sleep};
 
 use super::backup::{Known, failed};
 use super::confirm::Consent;
 use super::failure::Failure;
 use super::in_place::member_of;
 use super::output::{self, Format};
-use crate::config::Member;
+use crate::config::{Config, Member};
 use crate::postgres::binaries::{Binaries, major_of};
 use crate::postgres::controldata;
 use crate::postgres::history::{self, History};
 use crate::postgres::os_user::OsUser;
+use crate::postgres::sql::Session;
+
+/// How long an adoption that has just begun may take until the member runs.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
 /// Arguments of `hactl backup resume`.
 #[derive(Debug, Args)]
@@ -75,6 +84,8 @@ pub(super) async fn run(
     }
     place.keys.require_newest().map_err(failed)?;
     goes_on(&place, &history).await?;
+    wait_until_running(node, own, if args.dry_run { Duration::ZERO } else { START_TIMEOUT })
+        .await?;
     if args.dry_run {
         let text = || format!("cluster {cluster} would go on with its backups");
         return output::value(format, &resumed, text);
@@ -95,6 +106,28 @@ pub(super) async fn run(
     output::value(format, &resumed, || {
         format!("cluster {cluster} goes on with its backups, within half a minute")
     })
+}
+
+/// Refuses data that does not run as a cluster. It could not back itself up, and the previous owner no longer could.
+async fn wait_until_running(node: &Config, own: &Member, timeout: Duration) -> Result<(), Failure> {
+    let members = crate::backups::members(node).map_err(failed)?;
+    let is_own = |m: &quorate_backup::keep::Member| m.data == own.data_dir;
+    let member =
+        members.into_iter().find(is_own).ok_or_else(|| failed("this node has no such member"))?;
+    let mut session = Session::new(member.server, QUERY_TIMEOUT);
+    let query = "SELECT NOT pg_is_in_recovery() \
+                 OR EXISTS (SELECT FROM pg_stat_wal_receiver WHERE status = 'streaming') AS runs";
+    let begun = Instant::now();
+    while !session.row(query).await.is_ok_and(|row| row.flag("runs").unwrap_or(false)) {
+        if begun.elapsed() >= timeout {
+            return Err(Failure::refused(
+                format!("member {} is neither a primary nor a streaming standby", own.name),
+                "run `hactl cluster adopt` first, and wait until `hactl status` shows a primary",
+            ));
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    Ok(())
 }
 
 /// The system identifier of a member's data, and its history.

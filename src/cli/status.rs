@@ -142,6 +142,15 @@ pub(super) fn headline(status: &v1::Status) -> String {
 }
 
 pub(super) fn cluster_lines(cluster: &v1::Cluster, from_leader: bool) -> String {
+    if cluster.standby.is_some() {
+        let backups = cluster.backups.iter().map(|backups| format!("  {}\n", backups.summary));
+        return format!(
+            "cluster {}: {}\n{}",
+            cluster.name,
+            cluster.summary,
+            backups.collect::<String>()
+        );
+    }
     let primary = match cluster.primary.as_str() {
         "" => "NO PRIMARY".to_owned(),
         name => format!("primary {name}"),
@@ -288,7 +297,7 @@ fn row(cluster: &v1::Cluster, member: &v1::Member, name: String) -> Vec<Text> {
         name.into(),
         Text::toned(text::of::<MemberRole>(member.role), role_tone(member.role())),
         state(cluster, member),
-        or_dash(member.lag_bytes.map(bytes)).into(),
+        or_dash(member.following.map(|f| age(f.lag_ms)).or(member.lag_bytes.map(bytes))).into(),
         or_dash(member.replay_lag_bytes.map(bytes)).into(),
         sync.into(),
         or_dash((member.epoch > 0).then(|| member.epoch.to_string())).into(),
@@ -374,6 +383,13 @@ fn state(cluster: &v1::Cluster, member: &v1::Member) -> Text {
             total => format!("{} %", u128::from(copy.done_bytes) * 100 / u128::from(total)),
         };
         return Text::toned(format!("{of} from {}", copy.source), Tone::Changing);
+    }
+    if let Some(following) = member.following {
+        return match (following.serves_reads, following.streaming) {
+            (false, _) => Text::toned("following, no reads", Tone::Changing),
+            (true, true) => Text::toned("streaming", Tone::Good),
+            (true, false) => Text::toned("following", Tone::Good),
+        };
     }
     match member.role() {
         MemberRole::Primary => Text::toned("open", Tone::Good),

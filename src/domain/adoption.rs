@@ -70,6 +70,9 @@ pub struct Adoptable {
     /// The life of a cluster that the member was of last; 0 for none that was adopted.
     #[serde(default)]
     pub life: u64,
+    /// The cluster configuration that was restored with the data, as JSON: see [`crate::specification::StoredSpec`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stored: Option<String>,
 }
 
 impl Adoptable {

@@ -39,6 +39,7 @@ fn data(was: Was, end: u64) -> Adoptable {
         seen: Epoch(3),
         known: Epoch(0),
         life: 0,
+        stored: None,
     }
 }
 

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::calendar;
 use super::glance::span;
 use super::observation::Observations;
+use super::standby::{Following, STALE_MS};
 use super::types::{Lsn, Timeline, WallMillis};
 
 /// What the process for backups knows, as the member of its node sees it.
@@ -62,6 +63,9 @@ pub struct Coverage {
     /// Whether it streams from the primary there.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub streams: bool,
+    /// The member's replay, while it is one of a standby cluster and its server answers.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub following: Option<Following>,
     /// The operator's own command, where there is one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub command: Option<Ran>,
@@ -113,6 +117,12 @@ impl Coverage {
             refresh_token,
             command,
             until: sent.until,
+            following: all
+                .iter()
+                .filter(|one| looked.looked.0 - one.looked.0 < STALE_MS)
+                .filter_map(|one| one.following.as_ref())
+                .min_by_key(|state| state.lag_ms)
+                .cloned(),
             sites_away: sent.sites_away,
             streams: all.iter().any(|one| one.streams),
             incomplete: sent.incomplete.clone(),
@@ -143,7 +153,11 @@ impl Coverage {
 
     /// How long ago the last moment was that can be restored; `None` if none can be.
     pub fn behind(&self, now: WallMillis) -> Option<Duration> {
-        self.from.and(self.until).map(|until| since(until, now))
+        // The last commit of an idle cluster is old, and a standby cluster that has replayed it lacks nothing.
+        let following =
+            self.following.as_ref().filter(|_| now.0.saturating_sub(self.looked.0) < STALE_MS);
+        let lag = following.map(|state| Duration::from_millis(state.lag_ms));
+        self.from.and(self.until).map(|until| lag.unwrap_or_else(|| since(until, now)))
     }
 
     /// The same for people, in one line without a full stop.
@@ -160,7 +174,7 @@ impl Coverage {
         let (Some(from), Some(until)) = (self.from, self.until) else {
             return format!("not recoverable yet: there is no base backup with its log{command}");
         };
-        let behind = span(since(until, now));
+        let behind = span(self.behind(now).unwrap_or_default());
         let (from, until) = (calendar::second(from.0), calendar::second(until.0));
         let verified = match self.verified {
             Some(at) => match &self.unchecked {

@@ -551,6 +551,37 @@ fn controllers_that_do_not_follow() {
 }
 
 #[test]
+fn a_standby_cluster_is_well_while_its_members_replay() {
+    let mut case = Case::well();
+    (case.state.phase, case.state.tenure) = (crate::state::Phase::AwaitingMembers, None);
+    let follow = |case: &mut Case, member: &str, lag_ms, age_ms: u64| {
+        let following =
+            crate::standby::Following { serves_reads: true, lag_ms, ..Default::default() };
+        let known = Coverage {
+            looked: WallMillis(WALL.0 - age_ms),
+            from: Some(WallMillis(1)),
+            until: Some(WallMillis(WALL.0 - 600_000)),
+            follows: Some("north".to_owned()),
+            following: Some(following),
+            ..Coverage::default()
+        };
+        case.report(member, |r| {
+            (r.condition, r.backups, r.about.wall) = (Condition::Down, Some(known), WALL)
+        });
+    };
+    ["a", "b", "c"].into_iter().for_each(|member| follow(&mut case, member, 0, 0));
+    assert!(
+        ["cluster.primary", "cluster.backups", "member.follows"]
+            .iter()
+            .all(|check| case.silent(check))
+    );
+    follow(&mut case, "b", 900_000, 0);
+    assert!(case.one("member.follows").what.contains("b is 15 min behind"));
+    follow(&mut case, "b", 0, 60_000);
+    assert!(case.one("member.follows").what.contains("b does not replay"));
+}
+
+#[test]
 fn backups_that_nobody_could_restore_from() {
     let case = |behind_s: u64, key_exported| {
         let mut case = Case::well();

@@ -35,9 +35,11 @@ pub struct Reason {
 
 /// Everything that stands in the way of the next step, and what is wrong with members.
 pub fn explain(p: &Patient<'_>, findings: &[Finding]) -> Vec<Reason> {
+    // The planner takes a standby cluster for one that waits for an adoption.
+    let is_standby = super::standby::StandbyCluster::of(&p.present()).is_some();
     let mut reasons: Vec<Reason> = findings
         .iter()
-        .filter(|finding| decided(finding))
+        .filter(|finding| decided(finding) && !is_standby)
         .map(|finding| Reason {
             rule: finding.rule(),
             text: finding.to_string(),

@@ -57,6 +57,7 @@ pub mod rescue;
 pub mod restore;
 pub mod space;
 pub mod specification;
+pub mod standby;
 pub mod state;
 pub mod sync;
 pub mod token;

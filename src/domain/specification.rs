@@ -9,6 +9,7 @@ mod keys;
 mod objects;
 mod problems;
 mod settings;
+mod stored;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,6 +20,8 @@ pub use problems::{KILL_MARGIN_MS_MIN, Problem, entries, problems, refused_chang
 pub use settings::{
     FORMER, OWNED, OwnedSetting, former_reason, former_value, is_setting_name, owned_reason,
 };
+
+pub use stored::{Destination, Merged, STORED_FILE, StoredSpec};
 
 use super::alarm::bounded;
 use super::state::{ClusterSpec, SynchronousMode};

@@ -41,6 +41,13 @@ pub(crate) fn member(sight: &Sight, own: &Own) -> Value {
     if own.answers {
         server(own, &mut put);
     }
+    if let Some(state) = words::following(own) {
+        put("xlog", json!({ "replayed_location": state.replayed.0, "paused": false }));
+        put(
+            "replication_state",
+            json!(if state.streaming { "streaming" } else { "in archive recovery" }),
+        );
+    }
     if let Some(seen) = last_seen(sight) {
         put("dcs_last_seen", json!(seen));
     }
@@ -62,7 +69,7 @@ pub(crate) fn member(sight: &Sight, own: &Own) -> Value {
         if state.paused.is_some() {
             put("pause", json!(true));
         }
-        if state.active_primary().is_none() {
+        if state.active_primary().is_none() && words::following(own).is_none() {
             put("cluster_unlocked", json!(true));
         }
     }

@@ -49,7 +49,11 @@ pub(crate) const PATHS: &[(&[&str], Check, &str)] = &[
     (&["/async", "/asynchronous"], Check::Async, "it is a standby that no commit waits for"),
     (&["/health"], Check::Health, "its PostgreSQL runs and answers"),
     (&["/readiness"], Check::Readiness, "it is the primary, or a standby that streams without lag"),
-    (&["/standby-leader", "/standby_leader"], Check::StandbyLeader, "never"),
+    (
+        &["/standby-leader", "/standby_leader"],
+        Check::StandbyLeader,
+        "it is a member of a standby cluster and serves reads",
+    ),
 ];
 
 impl Check {
@@ -66,6 +70,7 @@ impl Check {
         let (role, state) = (Role::of(own, sight.now), State::of(own));
         let primary = role == Role::Primary;
         let running = state == State::Running;
+        let serves_reads = words::following(own).map(|state| state.serves_reads);
         let confirms = |how| sight.confirms(own) == Some(how);
         let behind = |bytes_max: Option<u64>| {
             let lag = sight.lag(own).map_or(0, |(_, replayed)| replayed);
@@ -75,13 +80,14 @@ impl Check {
             let state_wanted = asked.parameter("replication_state");
             role == Role::Replica
                 && running
+                && serves_reads != Some(false)
                 && !own.tags.noloadbalance
                 && !behind(lag_max)
                 && state_wanted.is_none_or(|wanted| streams(own) && wanted == "streaming")
         };
         let passes = match self {
             Self::Primary => return Ok(primary),
-            Self::StandbyLeader => return Ok(false),
+            Self::StandbyLeader => return Ok(serves_reads == Some(true)),
             Self::Replica => replica(),
             Self::ReadOnly => primary || replica(),
             Self::Sync => confirms(Confirms::ByPriority) && replica(),
@@ -109,7 +115,8 @@ fn ready(asked: &Asked, sight: &Sight, own: &Own, lag_max: Option<u64>) -> Resul
         Some(other) => return Err(format!("mode is {other:?}: write apply or write")),
     };
     let spec = sight.clusters.get(&own.cluster).and_then(|c| c.state.spec.max_lag_bytes);
-    Ok(streams(own) && lag <= lag_max.or(spec).unwrap_or(READY_LAG_BYTES))
+    let receives = words::following(own).map_or(streams(own), |state| state.serves_reads);
+    Ok(receives && lag <= lag_max.or(spec).unwrap_or(READY_LAG_BYTES))
 }
 
 /// Whether the member has every tag that was asked for, with that value.
@@ -145,8 +152,10 @@ fn bytes(text: &str) -> Result<u64, String> {
 
 #[cfg(test)]
 mod tests {
+    use quorate_domain::backup::Coverage;
     use quorate_domain::observation::Condition;
-    use quorate_domain::types::{Epoch, Lsn};
+    use quorate_domain::standby::Following;
+    use quorate_domain::types::{Epoch, Lsn, WallMillis};
 
     use super::*;
     use crate::fixture_test::{Case, case};
@@ -197,6 +206,30 @@ mod tests {
         for (path, states) in table {
             assert_eq!(passing(path, ""), states, "{path}");
         }
+    }
+
+    #[test]
+    fn a_member_of_a_standby_cluster_serves_reads_while_its_state_is_fresh() {
+        let passing = |serves_reads, age_ms: u64| {
+            let mut sight = case(Case::Down);
+            let report = &mut std::sync::Arc::make_mut(&mut sight.members)[0].report;
+            let following =
+                Some(Following { serves_reads, lag_bytes: 2048, ..Following::default() });
+            report.backups =
+                Some(Coverage { looked: WallMillis(1), following, ..Coverage::default() });
+            report.about.wall = WallMillis(1 + age_ms);
+            let passes = |(path, query): &(&str, &str)| {
+                let asked = Asked { path, query, ..Asked::default() };
+                Check::of(path).unwrap().passes(&asked, &sight, &sight.members[0]).unwrap()
+            };
+            let paths =
+                ["/primary", "/replica", "/read-only", "/standby-leader", "/health", "/readiness"];
+            let asked = paths.map(|path| (path, "")).into_iter().chain([("/replica", "lag=1kB")]);
+            asked.filter(passes).map(|(path, _)| path).collect::<String>()
+        };
+        assert_eq!(passing(true, 0), "/replica/read-only/standby-leader/health/readiness");
+        assert_eq!(passing(false, 0), "/health");
+        assert_eq!(passing(true, 60_000), "");
     }
 
     #[test]

@@ -166,6 +166,9 @@ impl Sight {
     /// How far a standby of the node is behind the newest position of the primary that it has heard of, in
     /// what it has received, and in what it has replayed. `None` where no such position is known.
     pub(crate) fn lag(&self, own: &Own) -> Option<(u64, u64)> {
+        if let Some(state) = super::words::following(own) {
+            return Some((state.lag_bytes, state.lag_bytes));
+        }
         let cluster = self.clusters.get(&own.cluster);
         let Condition::Standby(StandbyView { replay, flushed, primary_end, .. }) =
             &own.report.condition

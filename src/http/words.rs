@@ -6,6 +6,7 @@
 use quorate_domain::calendar;
 use quorate_domain::observation::{Condition, Data, Progress, StandbyView};
 use quorate_domain::own::Own;
+use quorate_domain::standby::Following;
 use quorate_domain::types::{BootTime, Tags};
 use serde_json::{Map, Value, json};
 
@@ -33,6 +34,7 @@ impl State {
             return Self::Stopping;
         }
         match &own.report.condition {
+            _ if following(own).is_some() => Self::Running,
             Condition::Initialising => Self::Initialising,
             Condition::BootstrapFailed { .. } => Self::InitialisingFailed,
             Condition::Cloning { .. } => Self::Cloning,
@@ -119,6 +121,16 @@ impl Role {
 /// Whether it streams from its primary, or from whom it is to.
 pub(crate) fn streams(own: &Own) -> bool {
     matches!(&own.report.condition, Condition::Standby(StandbyView { streaming: Some(_), .. }))
+        || following(own).is_some_and(|state| state.streaming)
+}
+
+/// Its replay as a member of a standby cluster, which ends once the agent runs a server.
+pub(crate) fn following(own: &Own) -> Option<&Following> {
+    let is_idle = matches!(
+        own.report.condition,
+        Condition::Down | Condition::Adoptable(_) | Condition::Unknown
+    );
+    Following::of(&own.report).filter(|_| is_idle)
 }
 
 /// The tags of a member. Those that say what holds anyway are left out, as there.

@@ -47,13 +47,17 @@ impl Translator {
             matches!(m.role(), MemberRole::Standby | MemberRole::Sealed)
                 && m.reachability() == Reachability::Reporting
                 && !m.leaving
+                && m.following.is_none_or(|following| following.serves_reads)
         };
         let standby = |m: &v1::Member| {
             let tags = m.tags.clone().unwrap_or_default();
             Standby {
                 server: server(m),
                 lag_bytes: m.replay_lag_bytes,
-                lag_ms: lsn(&m.replay_lsn).and_then(|position| lag.of(now_ms, position)),
+                lag_ms: m
+                    .following
+                    .map(|following| following.lag_ms)
+                    .or_else(|| lag.of(now_ms, lsn(&m.replay_lsn)?)),
                 noloadbalance: tags.noloadbalance || tags.delay_ms > 0,
             }
         };

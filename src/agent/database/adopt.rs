@@ -7,6 +7,7 @@ use super::survey::Mark;
 use super::{PgDatabase, blocking};
 use crate::agent::driver::Error;
 use crate::domain::adoption::{Adoptable, IMPORTED_MAX, Was};
+use crate::domain::specification::{SPEC_BYTES_MAX, STORED_FILE, StoredSpec};
 use crate::domain::types::{Epoch, Lsn, SystemId};
 use crate::postgres::controldata::{self, ClusterState};
 use crate::postgres::distribution::Machine;
@@ -80,6 +81,20 @@ impl PgDatabase {
         }
         let listed = listed.map_err(|e| Error::Failed(e.to_string()))?;
         let seen = listed.last().copied().unwrap_or(timeline).max(timeline).epoch();
+        let (file, user) = (layout.pgdata.join(STORED_FILE), self.user.clone());
+        let stored =
+            blocking(move || files::as_user(&user, &file, || files::read_if_exists(&file))).await?;
+        let stored =
+            stored.map_err(error::file)?.map(|json| String::from_utf8_lossy(&json).into_owned());
+        let is_valid = |json: &String| {
+            json.len() <= 4 * SPEC_BYTES_MAX && serde_json::from_str::<StoredSpec>(json).is_ok()
+        };
+        if stored.as_ref().is_some_and(|json| !is_valid(json)) {
+            problems.push(format!(
+                "{STORED_FILE} is not a cluster configuration: restore again, or remove the file"
+            ));
+        }
+        let stored = stored.filter(is_valid);
         let was = match control.state {
             ClusterState::ShutDown => Was::Primary,
             ClusterState::ShutDownInRecovery => Was::Standby,
@@ -108,6 +123,7 @@ impl PgDatabase {
             // The member's record is not this module's.
             known: Epoch(0),
             life: 0,
+            stored,
         })
     }
 

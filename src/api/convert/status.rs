@@ -11,6 +11,7 @@ use crate::domain::lease::Timing;
 use crate::domain::observation::{Condition, Data, Fencing, Observations, PrimaryView, Progress};
 use crate::domain::present::{Hearing, Present};
 use crate::domain::space::{Aside, Level, Space};
+use crate::domain::standby::{Following, StandbyCluster};
 use crate::domain::state::{ClusterSpec, ClusterState, Member, Phase, Stage, Tags, Tenure};
 use crate::domain::types::{BootTime, ClusterName, Epoch, Lsn, MemberName, WallMillis};
 use crate::pb::v1::{self, MemberRole};
@@ -41,8 +42,15 @@ impl<'a> Seen<'a> {
 pub fn cluster(name: &ClusterName, state: &ClusterState, seen: Option<Seen<'_>>) -> v1::Cluster {
     let present = seen.map(|s| s.present(state));
     let primary = present.and_then(|p| p.primary_view());
-    let members: Vec<v1::Member> =
-        state.members.iter().map(|(n, m)| member(n, m, state, present)).collect();
+    let standby = present.as_ref().and_then(StandbyCluster::of);
+    let members = state.members.iter().map(|(name, agreed)| {
+        let reported = member(name, agreed, state, present);
+        match standby.as_ref().and_then(|standby| standby.member(name)) {
+            Some(state) => following(reported, state),
+            None => reported,
+        }
+    });
+    let members: Vec<v1::Member> = members.collect();
     // The last is the one that the primary runs with.
     let commits = present.and_then(|p| p.commits());
     let syncs = state.syncs.iter().map(|config| {
@@ -80,7 +88,45 @@ pub fn cluster(name: &ClusterName, state: &ClusterState, seen: Option<Seen<'_>>)
         spec_revision: state.spec_revision,
         glance: None,
         backups: seen.and_then(backups),
-        host_rules: super::hba::host_rules(&state.spec.hba),
+        host_rules: match &standby {
+            Some(standby) => standby_rules(standby),
+            None => super::hba::host_rules(&state.spec.hba),
+        },
+        standby: standby.as_ref().map(standby_cluster),
+    }
+}
+
+fn standby_cluster(standby: &StandbyCluster<'_>) -> v1::StandbyCluster {
+    let count = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
+    let serving = standby.following.iter().filter(|(_, state)| state.serves_reads);
+    v1::StandbyCluster {
+        source: standby.source.clone(),
+        members_following: count(standby.following.len()),
+        members_serving_reads: count(serving.count()),
+    }
+}
+
+/// The rules of the most advanced member that serves reads. They come from the repository, not from this control plane.
+fn standby_rules(standby: &StandbyCluster<'_>) -> Option<v1::HostRules> {
+    let serving = standby.following.iter().filter(|(_, state)| state.serves_reads);
+    match serving.max_by_key(|(_, state)| state.replayed) {
+        Some((_, state)) => super::hba::host_rules(&state.hba),
+        None => Some(v1::HostRules::default()),
+    }
+}
+
+/// A member of a standby cluster. Its agent reports it as down, since the backup process runs its server.
+fn following(member: v1::Member, state: &Following) -> v1::Member {
+    let Following { streaming, serves_reads, lag_ms, .. } = *state;
+    v1::Member {
+        role: MemberRole::Standby.into(),
+        last_role: MemberRole::Standby.into(),
+        epoch: state.timeline.map_or(0, |timeline| timeline.epoch().0),
+        flush_lsn: lsn(state.replayed),
+        replay_lsn: lsn(state.replayed),
+        replay_lag_bytes: Some(state.lag_bytes),
+        following: Some(v1::Following { streaming, serves_reads, lag_ms }),
+        ..member
     }
 }
 
@@ -163,7 +209,8 @@ fn upstream(condition: &Condition) -> String {
 
 /// Where a cluster stands now, in one sentence.
 pub fn standing(state: &ClusterState, present: Option<Present<'_>>) -> String {
-    present.and_then(|p| p.standing()).unwrap_or_else(|| summary(state))
+    let standby = present.as_ref().and_then(StandbyCluster::of).map(|standby| standby.summary());
+    standby.or_else(|| present?.standing()).unwrap_or_else(|| summary(state))
 }
 
 /// Where a cluster stands by what was agreed on, in one sentence.

@@ -33,8 +33,10 @@ pub(super) fn coverage(p: &Patient<'_>, found: &mut Vec<Diagnosis>) {
     if known.key_exported == Some(false) {
         found.push(Diagnosis::warning(
             "cluster.backup-key",
-            "nobody has been given the key of the backups: whoever loses all nodes could not read them",
-            "run `hactl backup key` on a node, and keep what it prints where no node is",
+            "the current backup encryption key has not been printed: if all nodes are lost, the backups cannot be read. \
+             A key printed before a rotation or a change of the secret does not open newer backups",
+            "run `hactl backup key` on a node, store the output away from the nodes, and update `key_file` of standby \
+             clusters",
         ));
     }
 }

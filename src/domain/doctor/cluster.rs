@@ -9,6 +9,7 @@ use crate::invariants;
 use crate::observation::Condition;
 use crate::present::{Hearing, Primary};
 use crate::space::Level;
+use crate::standby::StandbyCluster;
 use crate::state::{Member, Phase, Stage, SynchronousMode};
 use crate::types::MemberName;
 
@@ -27,6 +28,14 @@ pub(super) fn invariants(p: &Patient<'_>, found: &mut Vec<Diagnosis>) {
 
 pub(super) fn primary(p: &Patient<'_>, found: &mut Vec<Diagnosis>) {
     let check = "cluster.primary";
+    if StandbyCluster::of(&p.present()).is_some_and(|standby| !standby.source.is_empty()) {
+        return;
+    }
+    if StandbyCluster::of(&p.present()).is_some() {
+        let what = "the cluster was demoted, and no data center has a primary";
+        found.push(Diagnosis::warning(check, what, "run `hactl cluster promote` with the token"));
+        return;
+    }
     if p.state.phase != Phase::Running {
         found.push(Diagnosis::warning(
             check,

@@ -1,15 +1,52 @@
 //! Each member of a cluster.
 
+use std::time::Duration;
+
 use super::remedy::remedy;
 use super::{CONFIGURATION_DIFFERS, Diagnosis, HAS_ENDED, Patient};
 use crate::alarm::bounded;
+use crate::glance::span;
 use crate::observation::{Condition, Fencing, Observed};
 use crate::present::Hearing;
 use crate::space::{Level, Space};
+use crate::standby::StandbyCluster;
 use crate::state::Phase;
 
 /// Clocks may be so far apart, in milliseconds: histories are written with them.
 const CLOCK_MS_MAX: u64 = 2_000;
+
+/// Replay lag above which a member of a standby cluster is reported, in milliseconds.
+const STANDBY_LAG_MS_MAX: u64 = 300_000;
+
+/// The members of a standby cluster.
+fn replays(p: &Patient<'_>, standby: &StandbyCluster<'_>, found: &mut Vec<Diagnosis>) {
+    let check = "member.follows";
+    for name in p.state.members.keys().filter(|name| p.report_of(name).is_some()) {
+        let one = match standby.member(name) {
+            None => Diagnosis::problem(
+                check,
+                format!("{name} does not replay the primary cluster's WAL"),
+                "wait if it is restoring a base backup or starting; otherwise see hanode's log on its node",
+            ),
+            Some(state) if state.lag_ms > STANDBY_LAG_MS_MAX => Diagnosis::problem(
+                check,
+                format!(
+                    "{name} is {} behind the primary cluster",
+                    span(Duration::from_millis(state.lag_ms))
+                ),
+                "check that the primary cluster runs and archives its WAL; wait if the member is catching up",
+            ),
+            Some(state) if !state.serves_reads => Diagnosis::warning(
+                check,
+                format!("{name} serves no reads"),
+                "fix the problem that it reports; if there is none, upgrade the primary cluster, which has not \
+                 stored its configuration",
+            ),
+            Some(_) => continue,
+        };
+        found.push(one.of(name, p.state));
+    }
+}
 
 pub(super) fn reports(p: &Patient<'_>, found: &mut Vec<Diagnosis>) {
     for (name, member) in &p.state.members {
@@ -29,6 +66,9 @@ pub(super) fn reports(p: &Patient<'_>, found: &mut Vec<Diagnosis>) {
 
 pub(super) fn follows(p: &Patient<'_>, found: &mut Vec<Diagnosis>) {
     let check = "member.follows";
+    if let Some(standby) = StandbyCluster::of(&p.present()) {
+        return replays(p, &standby, found);
+    }
     // Without a primary there is nobody to follow, which is another finding.
     let Some(primary) = p.primary() else { return };
     let log = "see PostgreSQL's log and hanode's on its node";

@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::super::doctor::{self, Patient, Severity};
 use super::super::plan::Finding;
 use super::super::present::{BLINK, Primary};
+use super::super::standby::StandbyCluster;
 use super::super::state::{ClusterState, Phase, Stage, Tenure};
 use super::super::types::MemberName;
 use super::survival::losses_survived;
@@ -17,7 +18,7 @@ const TAKEOVER: Duration = Duration::from_secs(10);
 pub fn glance(p: &Patient<'_>, findings: &[Finding]) -> Glance {
     let mut glance = match &p.state.phase {
         Phase::Running => running(p, findings),
-        _ => agreed_phase(p.state),
+        _ => standby(p).unwrap_or_else(|| agreed_phase(p.state)),
     };
     if let Some(paused) = &p.state.paused {
         glance.sentence = format!("{}; paused by {}", glance.sentence, paused.by);
@@ -41,6 +42,18 @@ pub fn agreed(state: &ClusterState) -> Glance {
         ),
         _ => agreed_phase(state),
     }
+}
+
+/// A standby cluster is well while it follows a primary and the doctor finds no problem.
+fn standby(p: &Patient<'_>) -> Option<Glance> {
+    let standby = StandbyCluster::of(&p.present())?;
+    let is_ill = doctor::cluster(p).iter().any(|d| d.severity == Severity::Problem);
+    let standing = match standby.source.is_empty() || standby.following.is_empty() {
+        true => Standing::Stopped,
+        false if is_ill => Standing::Weak,
+        false => Standing::Well,
+    };
+    Some(Glance::new(standing, format!("A {}", standby.summary())))
 }
 
 /// Before there is data.

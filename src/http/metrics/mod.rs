@@ -14,7 +14,7 @@ use quorate_domain::backup::Coverage;
 use quorate_domain::event::EventKind;
 use quorate_domain::observation::{Condition, StandbyView};
 use quorate_domain::own::Own;
-use quorate_domain::state::ClusterState;
+use quorate_domain::state::{ClusterState, Phase};
 use quorate_domain::types::{Epoch, WallMillis};
 
 use super::answer::Port;
@@ -113,12 +113,17 @@ fn as_patroni(samples: &mut Samples, sight: &Sight, own: &Own) {
         }
         _ => {}
     }
+    let following = words::following(own);
+    if let Some(state) = following {
+        (received, replayed) = (state.replayed.0, state.replayed.0);
+        timeline = state.timeline.map_or(0, |timeline| timeline.epoch().0);
+    }
     put("version", words::version_number(words::PATRONI).into());
     put("postgres_running", flag(running));
     put("postmaster_start_time", seconds(own.server.started_us));
     put("primary", flag(role == Role::Primary));
     put("xlog_location", written as f64);
-    put("standby_leader", 0.0);
+    put("standby_leader", flag(following.is_some()));
     put("replica", flag(role == Role::Replica && running));
     put("sync_standby", flag(confirms == Some(Confirms::ByPriority)));
     put("quorum_standby", flag(confirms == Some(Confirms::InQuorum)));
@@ -130,7 +135,8 @@ fn as_patroni(samples: &mut Samples, sight: &Sight, own: &Own) {
     let archive = role == Role::Replica && running && !streams(own);
     put("postgres_in_archive_recovery", flag(archive));
     put("postgres_server_version", words::server_version(&own.report.about.postgresql).into());
-    put("cluster_unlocked", flag(known.is_none_or(|state| state.active_primary().is_none())));
+    let has_no_primary = known.is_none_or(|state| state.active_primary().is_none());
+    put("cluster_unlocked", flag(has_no_primary && following.is_none()));
     put("failsafe_mode_is_active", flag(failsafe));
     put("postgres_timeline", timeline as f64);
     put("dcs_last_seen", last_seen(sight).unwrap_or(0) as f64);
@@ -156,6 +162,7 @@ fn member(samples: &mut Samples, sight: &Sight, own: &Own) {
         samples.put("quorate_replication_lag_bytes", &labels, replayed);
         let age = own.server.replayed_us.map(|at| sight.wall.0 as f64 / 1e3 - at as f64 / 1e6);
         let age = if replayed == 0 { Some(0.0) } else { age.map(|age| age.max(0.0)) };
+        let age = words::following(own).map(|state| state.lag_ms as f64 / 1e3).or(age);
         if let Some(age) = age {
             samples.put("quorate_replication_lag_seconds", &labels, age);
         }
@@ -228,6 +235,11 @@ fn cluster(samples: &mut Samples, name: &str, state: &ClusterState, led: &Led) {
     let labels = [name];
     samples.put("quorate_epoch", &labels, state.epoch);
     samples.put("quorate_members", &labels, state.members.len());
+    // A standby cluster has no primary that members could stream from or acknowledge to.
+    let follows = led.backups.as_ref().is_some_and(|backups| backups.follows.is_some());
+    if follows && state.phase == Phase::AwaitingMembers {
+        return;
+    }
     samples.put("quorate_standbys_streaming", &labels, led.streaming);
     samples.put("quorate_write_quorum", &labels, state.current_sync().map_or(0, |sync| sync.w));
     let wanted = match state.spec.synchronous {

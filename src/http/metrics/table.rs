@@ -58,7 +58,7 @@ pub const TABLE: &[Metric] = &[
     gauge("patroni_postmaster_start_time", P, "Start of PostgreSQL, in seconds since 1970."),
     gauge("patroni_primary", P, "1 on the primary that takes writes."),
     counter("patroni_xlog_location", P, "End of the log of the primary, in bytes; 0 on a standby."),
-    gauge("patroni_standby_leader", P, "Always 0: there are no standby clusters."),
+    gauge("patroni_standby_leader", P, "1 for a member of a standby cluster that replays."),
     gauge("patroni_replica", P, "1 on a standby."),
     gauge("patroni_sync_standby", P, "1 on a synchronous standby by priority."),
     gauge("patroni_quorum_standby", P, "1 on a standby of which a quorum confirms commits."),
@@ -179,7 +179,11 @@ pub const TABLE: &[Metric] = &[
         "The newest leadership of the cluster; told by the leader, as all that follows but the totals.",
     ),
     gauge("quorate_members", C, "Registered members."),
-    gauge("quorate_standbys_streaming", C, "Standbys that stream from the primary."),
+    gauge(
+        "quorate_standbys_streaming",
+        C,
+        "Standbys that stream from the primary; missing in a standby cluster.",
+    ),
     gauge("quorate_write_quorum", C, "How many standbys confirm a commit now."),
     gauge("quorate_write_quorum_wanted", C, "How many are to."),
     gauge(

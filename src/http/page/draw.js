@@ -135,6 +135,10 @@ function log(cluster, member) {
     return `${all ? `${Math.floor((done / all) * 100)} %` : bytes(done)} copied from ${source}`;
   }
   if (member.reachability === 'silent') return `silent for ${seconds(member.report_age_ms ?? 0)}`;
+  if (member.following) {
+    const { lag_ms: lag, serves_reads: reads } = member.following;
+    return `${lag ? `${seconds(lag)} behind` : 'in step'}${reads ? '' : ', no reads'}`;
+  }
   if (!member.streaming) return member.role === 'standby' ? 'does not stream' : '';
   const lag = member.replay_lag_bytes ?? member.lag_bytes ?? 0;
   return lag < 65536 ? 'in step' : `${bytes(lag)} behind`;
@@ -144,7 +148,7 @@ function members(cluster, may) {
   const row = (m) => {
     const now = role(m.role);
     const wanted = m.wanted && m.wanted !== 'unknown' && m.wanted !== 'unspecified' ? role(m.wanted) : '';
-    const bad = ['unknown', 'down', 'ending'].includes(m.role) || (m.role === 'standby' && !m.streaming);
+    const bad = ['unknown', 'down', 'ending'].includes(m.role) || (m.role === 'standby' && !m.streaming && !m.following);
     return h('tr', null,
       h('th', { scope: 'row' }, m.name),
       h('td', null, h(`span${m.role === 'primary' ? '.leads' : bad ? '.bad' : ''}`, null, now)),
@@ -152,7 +156,7 @@ function members(cluster, may) {
       h('td', null, log(cluster, m), m.pending_restart?.length > 0 && h('small', null, ` restart pending: ${m.pending_restart.map((s) => s.name).join(', ')}`)),
       h('td', { 'data-is': 'confirms' }, m.name === cluster.primary ? '–' : m.synchronous ? 'yes' : 'no'),
       h('td.quiet', { 'data-is': 'on' }, m.node),
-      may && h('td', null, m.role === 'standby' && h('button.plain', { type: 'button', 'data-act': 'restart', 'data-member': m.name }, 'Restart…')));
+      may && h('td', null, m.role === 'standby' && !m.following && h('button.plain', { type: 'button', 'data-act': 'restart', 'data-member': m.name }, 'Restart…')));
   };
   const heads = ['Member', 'Is', 'To be', 'Log', 'Confirms', 'Node', ...(may ? [''] : [])];
   return h('section', null, h('h2', null, plural(cluster.members.length, 'member')),
@@ -204,8 +208,8 @@ function asked(cluster, now) {
 export function one(status, cluster, now, may) {
   const state = standing(cluster);
   const sync = cluster.syncs?.at(-1);
-  const rule = !sync?.w ? 'asynchronous' : `${sync.w} of ${plural(sync.members.length, 'standby', 'standbys')} must confirm`;
-  const busy = cluster.operation || cluster.glance?.standing === 'changing';
+  const rule = cluster.standby ? 'read-only' : !sync?.w ? 'asynchronous' : `${sync.w} of ${plural(sync.members.length, 'standby', 'standbys')} must confirm`;
+  const busy = cluster.operation || cluster.standby || cluster.glance?.standing === 'changing';
   return [
     h('section', null,
       h('div.said', null, mark(state), h('h1', null, sentence(cluster))),

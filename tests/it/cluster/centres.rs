@@ -1,14 +1,79 @@
-//! Two data centres with a control plane each: the cluster is led in one of them, and moves to the other and back without
-//! losing a commit.
+//! Standby clusters: the cluster moves to another data center and back without losing a commit. Neither data center can
+//! see the other's files, and their members have different names and paths.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use crate::support::{Cluster, HEAL, Hactl, Mode, Options, Proc, put, restored, until};
+use serde_json::Value;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+use crate::support::config::RO_PORT;
+use crate::support::{
+    Cluster, Conn, Endpoint, HEAL, Hactl, Mode, Node, Options, Proc, application, put, restored,
+    until,
+};
+
+const HTTP_PORT: u16 = 8008;
 
 fn options(control_plane: &'static str, member: String) -> Options {
-    Options { control_plane, nodes: 2, member: vec![member], ..Options::default() }
+    let first = Options {
+        control_plane,
+        nodes: 2,
+        member: vec![member],
+        isolated: true,
+        ..Options::default()
+    };
+    match control_plane {
+        "one" => first,
+        _ => Options { member_names: "xy", data_dir: "pgdata", ..first },
+    }
+}
+
+async fn must(cluster: &Cluster, arguments: &[&str]) -> Hactl {
+    let done = cluster.hactl(arguments).await;
+    assert_eq!(done.code, 0, "{arguments:?}: {done:?}");
+    done
+}
+
+async fn set(cluster: &Cluster, assignments: &[&str]) {
+    must(cluster, &[&["config", "set", "--yes", "--no-validate"], assignments].concat()).await;
+}
+
+/// Waits until the first member's entry in the status satisfies `wanted`.
+async fn first_member(cluster: &Cluster, what: &str, wanted: impl Fn(&Value) -> bool) {
+    until(what, HEAL, || async {
+        wanted(&cluster.status().await?.cluster()["members"][0]).then_some(())
+    })
+    .await;
+}
+
+/// Connects as the application, without asking for a primary.
+async fn reader(node: &Node, port: u16, database: &str) -> Result<Conn, tokio_postgres::Error> {
+    let mut config = application(&[Endpoint { host: node.host.clone(), port }], false);
+    Conn::open(config.dbname(database)).await
+}
+
+/// Waits until `sql` returns `expected` at this port of the node.
+async fn reads(node: &Node, port: u16, sql: &str, expected: &str) {
+    until(&format!("{sql} returns {expected} at port {port}"), HEAL, || async {
+        let rows = reader(node, port, "postgres").await.ok()?.rows(sql).await.ok()?;
+        (rows.first()?.first()? == expected).then_some(())
+    })
+    .await;
+}
+
+async fn http(node: &Node, path: &str) -> String {
+    let mut stream =
+        tokio::net::TcpStream::connect((node.host.as_str(), HTTP_PORT)).await.expect("a port");
+    stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).await.expect("a request");
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer).await.expect("an answer");
+    answer
+}
+
+async fn checksums(cluster: &Cluster) -> String {
+    restored::checksums(&cluster.superuser(cluster.primary().await.index).await).await
 }
 
 /// Waits until the members' data follows the other data centre, and has everything until `row` was written.
@@ -23,8 +88,7 @@ async fn follows(cluster: &Cluster, whom: &str) {
 
 /// Waits for the member that will be promoted: the status may speak of another one.
 async fn replays(cluster: &Cluster) {
-    let spool = cluster.nodes[0].data_dir().with_file_name("main.recovery");
-    until("it replays", HEAL, || async { spool.exists().then_some(()) }).await;
+    first_member(cluster, "it replays", |member| member["following"].is_object()).await;
 }
 
 /// Ends the cluster on its primary's node, and returns the token.
@@ -73,7 +137,12 @@ async fn a_cluster_moves_to_another_data_centre_and_back() {
     };
 
     let one = options("one", backup(""));
-    let first = Cluster::start("the_first_data_centre", &one).await;
+    let more = format!("key_file = {key:?}");
+    let two =
+        Options { proxies: true, ..options("two", format!("follow = true\n{}", backup(&more))) };
+    let first = Cluster::prepare("the_first_data_centre", &one);
+    let second = Cluster::prepare("the_second_data_centre", &two);
+    first.bring_up(&one).await;
     let writer = first.writer(Mode::Fresh);
     first.rows_flow(30).await;
     export_key(&first, &key).await;
@@ -87,45 +156,91 @@ async fn a_cluster_moves_to_another_data_centre_and_back() {
     first.healed().await;
 
     eprintln!("-- the other one follows, and is not promoted while the first one leads");
-    let more = format!("key_file = {key:?}");
-    let two =
-        Options { prepared: false, ..options("two", format!("follow = true\n{}", backup(&more))) };
-    let second = Cluster::prepare("the_second_data_centre", &two);
     for node in &second.nodes {
         node.start();
     }
     follows(&second, "follows one; recoverable from").await;
-    // The other member may have been first.
-    let control = second.nodes[0].data_dir().join("global/pg_control");
-    until("the data is there", HEAL, || async { control.exists().then_some(()) }).await;
-    first.rows_flow(10).await;
+    replays(&second).await;
+    serves_reads(&second).await;
     let refused = promote(&second, &[]).await;
     assert!(
         refused.code == 1 && refused.stderr.contains("led by control plane one"),
         "{refused:?}"
     );
 
-    eprintln!("-- it moves");
-    let token = demote(&first).await;
+    eprintln!("-- the configuration changes after the base backup");
+    // A library that only the first data center has.
+    let library = first.dir().join("library.so");
+    let libdir = on_primary(&first, "SELECT setting FROM pg_config WHERE name = 'PKGLIBDIR'").await;
+    std::fs::copy(Path::new(&libdir).join("pgoutput.so"), &library).expect("a library");
+    let (x, rule) = (&second.nodes[0], "host postgres all 127.0.0.0/8 scram-sha-256");
+    reader(x, x.sql().port, "template1").await.expect("the first rules allow every database");
+    set(&first, &["work_mem=9MB", "max_prepared_transactions=10", &format!("hba=[{rule:?}]")])
+        .await;
+    until("the primary restarts", HEAL, || async {
+        (first.hactl(&["restart", "--rolling", "--yes"]).await.code == 0).then_some(())
+    })
+    .await;
+    first.healed().await;
+    on_primary(&first, "BEGIN; CREATE TABLE prepared AS SELECT 1 AS i; PREPARE TRANSACTION 'p'")
+        .await;
+    on_primary(&first, "COMMIT PREPARED 'p'").await;
+    first.rows_flow(10).await;
     writer.stop().await;
+    reads(
+        x,
+        x.sql().port,
+        "SELECT current_setting('work_mem') || to_regclass('prepared')",
+        "9MBprepared",
+    )
+    .await;
+    let removed = reader(x, x.sql().port, "template1").await.err().expect("the rule was removed");
+    assert!(format!("{removed:?}").contains("no pg_hba.conf entry"), "{removed:?}");
+    set(&first, &[&format!("shared_preload_libraries={}", library.display())]).await;
+
+    eprintln!("-- a promotion that cannot finish is refused, and the repository keeps its owner");
+    let (sums, owner) = (checksums(&first).await, place_of(&first, dir.path()).await.join("id"));
+    let token = demote(&first).await;
     follows(&second, "demoted, and led nowhere").await;
     let refused = promote(&second, &["--token", "77:0/1"]).await;
     assert!(refused.code == 1 && refused.stderr.contains("no log of timeline 77"), "{refused:?}");
-    let promoted = promote(&second, &["--token", &token]).await;
+    let demoted = std::fs::read(&owner).expect("an owner");
+    let refused = promote(&second, &["--token", &token]).await;
+    assert!(refused.code == 1 && refused.stderr.contains("library.so"), "{refused:?}");
+    assert_eq!(std::fs::read(&owner).expect("an owner"), demoted);
+    let possible = promote(&first, &["--token", &token, "--dry-run"]).await;
+    assert_eq!(possible.code, 0, "{possible:?}");
+    first_member(&second, "it follows again, and says why it serves no reads", |member| {
+        member["following"].is_object() && member["problems"].to_string().contains("library.so")
+    })
+    .await;
+
+    eprintln!("-- it moves");
+    let promoted =
+        promote(&second, &["--token", &token, "--set", "shared_preload_libraries="]).await;
     assert_eq!(promoted.code, 0, "{promoted:?}");
     second.healed().await;
+    assert_eq!(checksums(&second).await, sums);
     restored::has_all(&first, &rows(&second).await);
+    assert_eq!(on_primary(&second, "SHOW work_mem").await, "9MB");
+    let shown = must(&second, &["config", "show", "-o", "json"]).await.json().expect("JSON");
+    assert_eq!(shown["spec"]["hba"], serde_json::json!([rule]));
+    assert!(!shown.to_string().contains("ssl"), "{shown}");
+    set(&second, &["work_mem=11MB"]).await;
 
     eprintln!("-- the first one follows with the data that it has, and it moves back");
     follows(&first, "follows two; recoverable from").await;
     replays(&first).await;
     let writer = second.writer(Mode::Fresh);
     second.rows_flow(30).await;
-    let token = demote(&second).await;
     writer.stop().await;
+    let sums = checksums(&second).await;
+    let token = demote(&second).await;
     let promoted = promote(&first, &["--token", &token]).await;
     assert_eq!(promoted.code, 0, "{promoted:?}");
     first.healed().await;
+    assert_eq!(checksums(&first).await, sums);
+    assert_eq!(on_primary(&first, "SHOW work_mem").await, "9MB", "it keeps its own configuration");
     let all = rows(&first).await;
     restored::has_all(&first, &all);
     restored::has_all(&second, &all);
@@ -137,6 +252,7 @@ async fn a_cluster_moves_to_another_data_centre_and_back() {
     eprintln!("-- the first one is lost: the second one goes on with what it had sent");
     follows(&second, "follows one; recoverable from").await;
     let lost = first.healed().await.epoch();
+    restored::is_sent(&first).await;
     for node in &first.nodes {
         node.kill_everything().await;
     }
@@ -147,7 +263,7 @@ async fn a_cluster_moves_to_another_data_centre_and_back() {
     let led = second.healed().await.epoch();
     // Both may have gone on where the same log ended, and the first one may go on counting.
     assert!(led > lost + 5, "{lost} and {led}");
-    restored::has_all(&second, &rows(&second).await);
+    assert_eq!(checksums(&second).await, sums);
 
     eprintln!("-- it comes back, ends by itself, and follows");
     for node in &first.nodes {
@@ -174,6 +290,112 @@ async fn a_cluster_moves_to_another_data_centre_and_back() {
     assert_eq!(promoted.code, 0, "{promoted:?}");
     first.healed().await;
     restored::has_all(&second, &rows(&first).await);
+}
+
+/// Checks that a standby cluster serves reads, takes no writes, and looks healthy.
+async fn serves_reads(cluster: &Cluster) {
+    let (node, port) = (&cluster.nodes[0], cluster.nodes[0].sql().port);
+    reads(node, port, "SELECT count(*) > 30 AND current_setting('ssl')::bool FROM q_rows", "t")
+        .await;
+    reads(node, RO_PORT, "SELECT pg_is_in_recovery()", "t").await;
+    let conn = reader(node, port, "postgres").await.expect("a connection");
+    conn.rows("BEGIN READ WRITE; INSERT INTO q_rows (id) VALUES (-1)").await.expect_err("a write");
+    assert_eq!(cluster.writes_at(&node.host).await, None);
+    let status = until("both members serve reads", HEAL, || async {
+        let status = cluster.status().await?;
+        (status.cluster()["standby"]["members_serving_reads"] == 2).then_some(status)
+    })
+    .await;
+    eprintln!("{}", status.cluster()["backups"]["summary"]);
+    until("the status looks healthy", HEAL, || async {
+        let (shown, doctor) = (cluster.hactl(&["status"]).await, cluster.hactl(&["doctor"]).await);
+        let text = shown.stdout + &doctor.stdout;
+        let is_bad = ["NO PRIMARY", " down ", "cluster.primary", "member.follows"]
+            .iter()
+            .any(|word| text.contains(word));
+        let (replica, metrics) = (http(node, "/replica").await, http(node, "/metrics").await);
+        let runs = metrics
+            .lines()
+            .any(|line| line.starts_with("patroni_postgres_running") && line.ends_with(" 1"));
+        (shown.code == 0
+            && text.contains("standby cluster of one")
+            && !is_bad
+            && replica.contains(" 200 ")
+            && runs)
+            .then_some(())
+    })
+    .await;
+    assert!(http(node, "/primary").await.contains(" 503 "));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_cluster_configuration_comes_back_after_all_nodes_are_lost() {
+    let dir = restored::place();
+    let backup = restored::section(dir.path(), 0);
+    let one = Options { nodes: 1, ..options("one", backup.clone()) };
+    let lost = Cluster::start("a_cluster_that_is_lost", &one).await;
+    let (config, key) = (lost.nodes[0].config(), dir.path().join("key"));
+    let (config, key_file) = (config.to_str().expect("UTF-8"), key.to_str().expect("UTF-8"));
+    export_key(&lost, &key).await;
+    must(&lost, &["backup", "now", "--fast", "--config", config]).await;
+    let rule = "host all all 127.0.0.0/8 scram-sha-256";
+    let changes = [
+        "work_mem=9MB",
+        "slot_ttl_ms=77000",
+        &format!("hba=[{rule:?}]"),
+        "--unset",
+        "log_line_prefix",
+    ];
+    set(&lost, &changes).await;
+    on_primary(&lost, "CREATE TABLE kept AS SELECT generate_series(1, 1000)").await;
+    restored::is_sent(&lost).await;
+    until("the change is stored", HEAL, || async {
+        let printed = lost.hactl(&["backup", "config", "--config", config]).await;
+        printed.stdout.contains("work_mem = \"9MB\"").then_some(())
+    })
+    .await;
+    let (sums, before) =
+        (checksums(&lost).await, must(&lost, &["config", "show", "-o", "json"]).await);
+    let file = restored::restore_config(&lost, dir.path(), &backup);
+    lost.nodes[0].kill_everything().await;
+
+    // The new node's file has the original parameters and both original rules.
+    let two = Options { nodes: 1, ..options("two", format!("adopt = true\n{backup}")) };
+    let new = Cluster::prepare("a_cluster_on_new_nodes", &two);
+    let (into, data) = (dir.path().join("restored"), new.nodes[0].data_dir());
+    let restore = ["restore", "--into", into.to_str().expect("UTF-8"), "--config", &file];
+    let done = restored::hactl_elsewhere(&restore).await;
+    assert_eq!(done.code, 0, "{done:?}");
+    std::fs::create_dir_all(data.parent().expect("a parent")).expect("mkdir");
+    std::fs::rename(into, &data).expect("it is moved");
+    new.nodes[0].start();
+    let config = new.nodes[0].config();
+    let resume = [
+        "backup",
+        "resume",
+        "--yes",
+        "--key-file",
+        key_file,
+        "--config",
+        config.to_str().expect("UTF-8"),
+    ];
+    let early = new.hactl(&[&resume[..], &["--dry-run"]].concat()).await;
+    assert!(early.code == 1 && early.stderr.contains("hactl cluster adopt"), "{early:?}");
+    until("it is adopted", HEAL, || async {
+        (new.hactl(&["cluster", "adopt", "--primary", "x", "--yes"]).await.code == 0).then_some(())
+    })
+    .await;
+    new.healed().await;
+    assert_eq!(checksums(&new).await, sums);
+    assert_eq!(on_primary(&new, "SHOW work_mem").await, "9MB");
+    let after = must(&new, &["config", "show", "-o", "json"]).await;
+    let (before, after) = (before.json().expect("JSON"), after.json().expect("JSON"));
+    for key in ["hba", "slot_ttl_ms"] {
+        assert_eq!(after["spec"][key], before["spec"][key], "{key}");
+    }
+    assert!(!after.to_string().contains("%m [%p]"), "{after}");
+    assert!(!data.join("quorate.cluster.json").exists());
+    must(&new, &resume).await;
 }
 
 /// Waits until both members of the other data centre stream from the primary, and have all that it has written by now.
@@ -241,7 +463,7 @@ async fn a_member_is_promoted_without_the_log_that_the_other_data_centre_gave_up
     assert_eq!(back.code, 0, "{back:?}");
     first.healed().await;
     restored::is_sent(&first).await;
-    let promoted = promote_unaware(&second, keeper, &place_of(&first, dir.path()).await).await;
+    let promoted = promote_unaware(&second, keeper).await;
     assert_eq!(promoted.code, 0, "{promoted:?}");
     second.healed().await;
     assert_eq!(on_primary(&second, "SELECT count(*) FROM kept").await, "0");
@@ -253,10 +475,16 @@ async fn place_of(cluster: &Cluster, dir: &Path) -> PathBuf {
     dir.join("site/main").join(system)
 }
 
-/// Promotes a member whose process for backups stands still until the other data centre is deposed.
-async fn promote_unaware(cluster: &Cluster, keeper: Proc, place: &Path) -> Hactl {
-    let thaws = until("it is the owner", HEAL, || async {
-        std::fs::read_to_string(place.join("id")).ok()?.contains("two").then(|| keeper.thaw())
+/// Whether a promotion has asked the first member's follower to stop.
+fn is_promoting(cluster: &Cluster) -> bool {
+    let lock = std::fs::File::open(cluster.nodes[0].member_dir().join("promotion.lock"));
+    lock.is_ok_and(|lock| lock.try_lock_shared().is_err())
+}
+
+/// Promotes a member whose backup process is frozen until the promotion asks it to stop.
+async fn promote_unaware(cluster: &Cluster, keeper: Proc) -> Hactl {
+    let thaws = until("the promotion has begun", HEAL, || async {
+        is_promoting(cluster).then(|| keeper.thaw())
     });
     tokio::join!(promote(cluster, &["--accept-data-loss"]), thaws).0
 }
@@ -266,8 +494,7 @@ async fn a_member_before_a_hole_is_promoted_from_a_backup_even_if_that_is_interr
     let dir = restored::place();
     let (first, second) = streaming(dir.path(), "wrong").await;
     let data = second.nodes[0].data_dir();
-    until("it replays", HEAL, || async { data.join("postmaster.pid").exists().then_some(()) })
-        .await;
+    replays(&second).await;
     let keeper = second.nodes[0].keeper().expect("a process for backups");
     keeper.freeze().await;
     let place = place_of(&first, dir.path()).await;
@@ -295,9 +522,15 @@ async fn a_member_before_a_hole_is_promoted_from_a_backup_even_if_that_is_interr
     let packs: Vec<_> = files(&place).difference(&known).filter(is_pack).cloned().collect();
     let away = |pack: &Path| dir.path().join(pack.file_name().expect("a name"));
     packs.iter().for_each(|pack| std::fs::rename(pack, away(pack)).expect("it is moved"));
-    let broken = promote_unaware(&second, keeper, &place).await;
+    let owner = std::fs::read(place.join("id")).expect("an owner");
+    let broken = promote_unaware(&second, keeper).await;
     assert!(broken.code == 1 && !data.join("global/pg_control").exists(), "{broken:?}");
+    assert_eq!(std::fs::read(place.join("id")).expect("an owner"), owner);
     packs.iter().for_each(|pack| std::fs::rename(away(pack), pack).expect("it is moved"));
+    until("the follower completes the restore", HEAL, || async {
+        data.join("global/pg_control").exists().then_some(())
+    })
+    .await;
     let promoted = promote(&second, &["--accept-data-loss"]).await;
     assert_eq!(promoted.code, 0, "{promoted:?}");
     assert_eq!(on_primary(&second, "SELECT count(*) FROM missed, lost, kept").await, "0");
@@ -309,7 +542,7 @@ async fn a_promotion_that_is_killed_in_its_replay_or_just_after_it_is_typed_agai
     let (first, second) = streaming(dir.path(), PASSWORD).await;
     on_primary(&first, "CREATE TABLE kept AS SELECT generate_series(1, 1000)").await;
     is_streamed(&first).await;
-    let owner = place_of(&first, dir.path()).await.join("id");
+    let sums = checksums(&first).await;
     for node in &first.nodes {
         node.kill_everything().await;
     }
@@ -318,7 +551,7 @@ async fn a_promotion_that_is_killed_in_its_replay_or_just_after_it_is_typed_agai
     keeper.freeze().await;
     let (data, config) = (second.nodes[0].data_dir(), second.nodes[0].config());
     let replays = || {
-        if std::fs::read_to_string(&owner).is_ok_and(|owner| owner.contains("two")) {
+        if is_promoting(&second) {
             keeper.signal(libc::SIGKILL);
         }
         data.join("recovery.signal").exists()
@@ -355,7 +588,7 @@ async fn a_promotion_that_is_killed_in_its_replay_or_just_after_it_is_typed_agai
         assert!(promoted.code == 0 || promoted.stderr.contains("led here already"), "{promoted:?}");
     }
     second.healed().await;
-    assert_eq!(on_primary(&second, "SELECT count(*) FROM kept").await, "1000");
+    assert_eq!(checksums(&second).await, sums);
 }
 
 /// All files below a directory.

@@ -1,0 +1,115 @@
+//! The cluster configuration in the repository: one sealed object for each version.
+//!
+//! A name starts with the epoch and the revision, so the greatest name is the current version whatever the clocks
+//! say, and a deposed primary cannot supersede it. Versions are small and are never expired.
+
+use quorate_domain::specification::StoredSpec;
+use quorate_domain::types::Epoch;
+
+use crate::{Error, Seal, Sites};
+
+const FOLDER: &str = "config";
+/// Upper bound for one version. A configuration has at most 64 KiB of text, and a version holds two.
+const BYTES_MAX: usize = 1 << 20;
+
+/// The newest version that could be read.
+#[derive(Debug, Default)]
+pub struct Newest {
+    /// `None` if there is no readable version.
+    pub stored: Option<StoredSpec>,
+    /// Newer versions that are damaged in every repository.
+    pub damaged: Vec<Error>,
+}
+
+/// The names of all versions, oldest first.
+///
+/// # Errors
+/// A repository does not answer.
+pub async fn names(sites: &Sites) -> Result<Vec<String>, Error> {
+    Ok(sites.list(FOLDER, "").await?.into_iter().map(|object| object.name).collect())
+}
+
+/// Reads one version.
+///
+/// # Errors
+/// It is missing or damaged, or a repository does not answer.
+pub async fn read(sites: &Sites, seal: &Seal, name: &str) -> Result<StoredSpec, Error> {
+    let damaged = |why: String| Error::Damaged { name: name.to_owned(), why };
+    let content = sites.open_sealed(seal, name, BYTES_MAX).await?;
+    let content = content.ok_or_else(|| damaged("it is listed but missing".to_owned()))?;
+    serde_json::from_slice(&content).map_err(|error| damaged(error.to_string()))
+}
+
+/// Reads the current version, or the one before if it is damaged.
+///
+/// # Errors
+/// A repository does not answer.
+pub async fn newest(sites: &Sites, seal: &Seal) -> Result<Newest, Error> {
+    let mut damaged = Vec::new();
+    for name in names(sites).await?.iter().rev() {
+        match read(sites, seal, name).await {
+            Ok(stored) => return Ok(Newest { stored: Some(stored), damaged }),
+            Err(error @ Error::Damaged { .. }) => damaged.push(error),
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(Newest { stored: None, damaged })
+}
+
+/// Stores a version unless the current one has the same content. Returns whether it wrote.
+///
+/// # Errors
+/// The repositories do not answer or do not accept it.
+pub async fn store(
+    sites: &Sites,
+    seal: &Seal,
+    epoch: Epoch,
+    new: &StoredSpec,
+) -> Result<bool, Error> {
+    // If only an unreachable repository has the current version, writing it once more does no harm.
+    let Newest { stored, damaged } = newest(&sites.available(), seal).await?;
+    if damaged.is_empty()
+        && stored.is_some_and(|old| old.spec == new.spec && old.initial == new.initial)
+    {
+        return Ok(false);
+    }
+    let name = format!("{FOLDER}/{:08X}-{:016X}-{:016X}", epoch.0, new.revision, new.saved_at.0);
+    let content = serde_json::to_vec(new).map_err(|error| Error::Refused(error.to_string()))?;
+    sites.create(&name, seal.close(&name, &content).into()).await.map(|()| true)
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_domain::state::ClusterSpec;
+    use quorate_domain::types::WallMillis;
+
+    use super::*;
+
+    fn version(revision: u64, at: u64, work_mem: &str) -> StoredSpec {
+        let mut spec = ClusterSpec::of(Vec::new());
+        spec.parameters.insert("work_mem".to_owned(), work_mem.to_owned());
+        let (saved_at, control_plane) = (WallMillis(at), "north".to_owned());
+        StoredSpec { saved_at, control_plane, revision, spec, initial: None }
+    }
+
+    #[tokio::test]
+    async fn the_newest_epoch_and_revision_are_current_and_damage_is_reported() {
+        let dir = tempfile::tempdir().unwrap();
+        let (sites, seal) = (Sites::directory(dir.path()).unwrap(), Seal::new(&[7; 32]));
+        assert_eq!(newest(&sites, &seal).await.unwrap().stored, None);
+        let put = async |epoch, stored| store(&sites, &seal, Epoch(epoch), &stored).await.unwrap();
+        assert!(put(2, version(1, 50, "4MB")).await);
+        assert!(!put(3, version(1, 60, "4MB")).await, "a new primary finds it unchanged");
+        // The new primary's clock is behind, and the deposed one writes last.
+        assert!(put(3, version(2, 10, "9MB")).await && put(2, version(7, 99, "1MB")).await);
+        assert_eq!(newest(&sites, &seal).await.unwrap().stored, Some(version(2, 10, "9MB")));
+
+        let current = dir.path().join(names(&sites).await.unwrap().pop().unwrap());
+        assert!(!String::from_utf8_lossy(&std::fs::read(&current).unwrap()).contains("work_mem"));
+        std::fs::write(current, "damage").unwrap();
+        let found = newest(&sites, &seal).await.unwrap();
+        assert_eq!((found.stored, found.damaged.len()), (Some(version(7, 99, "1MB")), 1));
+        assert!(put(3, version(2, 11, "9MB")).await);
+        assert!(newest(&sites, &seal).await.unwrap().damaged.is_empty());
+    }
+}

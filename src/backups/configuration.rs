@@ -1,0 +1,221 @@
+//! Keeps the cluster configuration in the repository, and brings it back with restored data.
+//!
+//! The primary's node watches the revision in the control plane, so the repository gets no request while nothing
+//! changes.
+
+use std::path::Path;
+use std::time::Duration;
+
+use quorate_backup::configuration::{self, Newest};
+use quorate_backup::keep::{Member, Place};
+use quorate_backup::{Sites, log};
+use tokio::time::sleep;
+use tracing::{info, warn};
+
+use crate::client::{self, Client, Connection};
+use crate::convert;
+use crate::domain::level::Level;
+use crate::domain::specification::{Destination, STORED_FILE, StoredSpec};
+use crate::domain::state::ClusterSpec;
+use crate::domain::types::Epoch;
+use crate::pb::v1;
+use crate::postgres::os_user::OsUser;
+use crate::postgres::{conf, files};
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often the primary's node asks for the revision, and how often any other node does.
+const PRIMARY_INTERVAL: Duration = Duration::from_secs(1);
+const STANDBY_INTERVAL: Duration = Duration::from_secs(5);
+const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(60);
+
+/// Why the configuration could not be read, stored or installed.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The control plane did not answer.
+    #[error(transparent)]
+    ControlPlane(#[from] client::Error),
+    /// Its answer is of a version that this one does not understand.
+    #[error("the control plane sent a cluster configuration that this version cannot read")]
+    Unreadable,
+    /// The repository is not set up yet, or belongs to another control plane.
+    #[error("the repository does not belong to this control plane")]
+    NotOwner,
+    /// The repository failed.
+    #[error(transparent)]
+    Repository(#[from] quorate_backup::Error),
+    /// A parameter cannot be written to a file.
+    #[error("the stored cluster configuration is invalid: {0}")]
+    Parameter(#[from] conf::Error),
+    /// A file could not be written.
+    #[error(transparent)]
+    File(#[from] files::Error),
+}
+
+/// The configuration that this control plane has for a cluster.
+#[derive(Debug, Clone)]
+pub struct Current {
+    /// The configuration, with the registered members as `bootstrap_members`.
+    pub spec: ClusterSpec,
+    /// Its revision.
+    pub revision: u64,
+    ran_before: bool,
+}
+
+impl Current {
+    /// Asks the control plane.
+    ///
+    /// # Errors
+    /// It does not answer, or has no such cluster.
+    pub async fn fetch(client: &mut Client, cluster: &str) -> Result<Self, Error> {
+        let request = v1::GetSpecRequest { cluster: cluster.to_owned(), revision: 0 };
+        let call = |mut c: Connection, request| async move { c.get_spec(request).await };
+        let answer = client.ask(true, &request, call).await?;
+        let call = |mut c: Connection, request| async move { c.list_clusters(request).await };
+        let clusters = client.ask(true, &v1::ListClustersRequest {}, call).await?;
+        let members = answer.members.iter().filter_map(|m| m.member.parse().ok()).collect();
+        let spec = answer.spec.ok_or(Error::Unreadable)?;
+        let spec =
+            convert::spec_from(spec, &ClusterSpec::of(members)).or(Err(Error::Unreadable))?;
+        let ran_before = clusters.removed.iter().any(|c| c.name == cluster && c.epoch > 0);
+        Ok(Self { spec, revision: answer.current_revision, ran_before })
+    }
+
+    /// This control plane as the destination of a merge.
+    pub fn destination(&self) -> Destination<'_> {
+        let members = self.spec.bootstrap_members.len();
+        Destination { spec: &self.spec, ran_before: self.ran_before, members, level: Level::KNOWN }
+    }
+
+    /// The same as a version for the repository. `initial` is the `[[cluster]]` section of this node.
+    pub fn to_stored(&self, control_plane: &str, initial: Option<&ClusterSpec>) -> StoredSpec {
+        StoredSpec {
+            saved_at: log::now(),
+            control_plane: control_plane.to_owned(),
+            revision: self.revision,
+            spec: self.spec.clone(),
+            initial: initial.cloned(),
+        }
+    }
+}
+
+/// Stores each new revision while `member` is the primary.
+pub(super) async fn keep(
+    member: Member,
+    sites: Sites,
+    endpoints: Vec<String>,
+    initial: Option<ClusterSpec>,
+) {
+    let mut client = match Client::new(&endpoints, REQUEST_TIMEOUT) {
+        Ok(client) => client,
+        Err(error) => return warn!(%error, "the cluster configuration is not backed up"),
+    };
+    let (mut done, mut pause, mut backoff) = (None, PRIMARY_INTERVAL, PRIMARY_INTERVAL);
+    loop {
+        sleep(pause).await;
+        pause = STANDBY_INTERVAL;
+        let Ok(status) = client.status(&member.cluster).await else { continue };
+        let Some(cluster) = status.clusters.first() else { continue };
+        // Without a primary this member may be the next one in a moment.
+        if cluster.primary == member.name || cluster.primary.is_empty() {
+            pause = PRIMARY_INTERVAL;
+        }
+        let version = (cluster.system_id.clone(), cluster.epoch, cluster.spec_revision);
+        // A revision that PostgreSQL refuses is about to be rolled back.
+        let mut refusals = cluster.members.iter().filter_map(|m| m.refused_spec.as_ref());
+        let is_refused = refusals.any(|refused| refused.revision == cluster.spec_revision);
+        if cluster.primary != member.name || done.as_ref() == Some(&version) || is_refused {
+            continue;
+        }
+        match store(&member, &sites, &mut client, cluster, initial.as_ref()).await {
+            Ok(()) => (done, backoff) = (Some(version), PRIMARY_INTERVAL),
+            Err(error) => {
+                if !matches!(error, Error::NotOwner) {
+                    warn!(cluster = member.cluster, %error, "could not back up the cluster configuration");
+                }
+                (pause, backoff) = (backoff, (backoff * 2).min(RETRY_BACKOFF_MAX));
+            }
+        }
+    }
+}
+
+async fn store(
+    member: &Member,
+    sites: &Sites,
+    client: &mut Client,
+    cluster: &v1::Cluster,
+    initial: Option<&ClusterSpec>,
+) -> Result<(), Error> {
+    // Only the archiver sets a repository up: it knows whether an empty location is a new one.
+    let owner = sites.below(&format!("{}/{}", member.cluster, cluster.system_id)).owner().await?;
+    if owner.is_none_or(|owner| owner.control_plane != member.control_plane) {
+        return Err(Error::NotOwner);
+    }
+    let place = Place::of(member, &cluster.system_id, sites).await?;
+    let current = Current::fetch(client, &member.cluster).await?;
+    let stored = current.to_stored(&member.control_plane, initial);
+    if configuration::store(&place.sites, &place.seal, Epoch(cluster.epoch), &stored).await? {
+        info!(
+            cluster = member.cluster,
+            revision = stored.revision,
+            "cluster configuration backed up"
+        );
+    }
+    Ok(())
+}
+
+/// Reads the newest stored configuration. Also returns warnings for the operator.
+///
+/// # Errors
+/// The repository does not answer.
+pub async fn read_newest(place: &Place) -> Result<(Option<StoredSpec>, Vec<String>), Error> {
+    let Newest { stored, damaged } = configuration::newest(&place.sites, &place.seal).await?;
+    let warn = |error| format!("a newer cluster configuration is lost: {error}");
+    let mut warnings: Vec<_> = damaged.iter().map(warn).collect();
+    if stored.is_none() {
+        warnings.push(
+            "the repository has no cluster configuration: parameters and hba rules are those of the base backup"
+                .to_owned(),
+        );
+    }
+    Ok((stored, warnings))
+}
+
+/// Gives a restored data directory the newest stored configuration instead of the base backup's. Returns warnings for
+/// the operator.
+///
+/// # Errors
+/// The repository does not answer, or a file cannot be written.
+pub async fn install_newest(
+    place: &Place,
+    data: &Path,
+    user: &OsUser,
+) -> Result<Vec<String>, Error> {
+    let (stored, warnings) = read_newest(place).await?;
+    install(stored.as_ref().map(|stored| &stored.spec), data, user)?;
+    if let Some(stored) = stored {
+        let content = serde_json::to_vec(&stored).or(Err(Error::Unreadable))?;
+        write(&data.join(STORED_FILE), &content, user)?;
+    }
+    Ok(warnings)
+}
+
+/// Writes parameters and rules to the files that an adoption reads. Leaves no [`STORED_FILE`].
+///
+/// # Errors
+/// A file cannot be written.
+pub fn install(spec: Option<&ClusterSpec>, data: &Path, user: &OsUser) -> Result<(), Error> {
+    files::as_user(user, data, || files::remove_if_exists(&data.join(STORED_FILE)))?;
+    let Some(spec) = spec else { return Ok(()) };
+    let parameters = conf::render_operator(&spec.parameters)?;
+    write(&data.join("quorate.spec.conf"), parameters.as_bytes(), user)?;
+    for (name, lines) in [("pg_hba.conf", &spec.hba), ("pg_ident.conf", &spec.ident)] {
+        let text = lines.iter().fold(conf::HEADER.to_owned(), |text, line| text + line + "\n");
+        write(&data.join(name), text.as_bytes(), user)?;
+    }
+    Ok(())
+}
+
+/// Writes as PostgreSQL's user, who controls the directory.
+fn write(path: &Path, content: &[u8], user: &OsUser) -> Result<(), files::Error> {
+    files::as_user(user, path, || files::write_atomic(path, content, 0o600, user))
+}

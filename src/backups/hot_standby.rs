@@ -1,0 +1,204 @@
+//! The PostgreSQL settings of a member of a standby cluster.
+//!
+//! The server reads a configuration file in the recovery directory instead of the base backup's, so it has the
+//! cluster's current parameters and rules and this node's certificate. Its only Unix socket is in that private
+//! directory: clients connect by TCP.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use super::recover::{SOURCE, server_at};
+use crate::config;
+use crate::domain::state::ClusterSpec;
+use crate::postgres::connect::Target;
+use crate::postgres::os_user::OsUser;
+use crate::postgres::{conf, files, tls};
+
+const CONFIG_FILE: &str = "standby.conf";
+const HBA_FILE: &str = "standby_hba.conf";
+const IDENT_FILE: &str = "standby_ident.conf";
+/// The rule for TCP connections of a cluster that has no rules.
+const DEFAULT_RULE: &str = "host all all all scram-sha-256";
+/// Replaces an unlimited `max_standby_*_delay`, with which one query could stop replay for good.
+const CONFLICT_DELAY: &str = "30s";
+const REPLICATION_SLOTS_MIN: u32 = 32;
+const RETRY_INTERVAL: &str = "wal_retrieve_retry_interval";
+
+/// Options of a plain recovery that a server with clients has as well.
+const RECOVERY_OPTIONS: [&str; 15] = [
+    "archive_cleanup_command",
+    "archive_mode",
+    "data_directory",
+    "external_pid_file",
+    "hot_standby_feedback",
+    "lc_messages",
+    "log_destination",
+    "log_min_messages",
+    "max_logical_replication_workers",
+    "primary_slot_name",
+    "recovery_end_command",
+    "recovery_min_apply_delay",
+    "restore_command",
+    "unix_socket_directories",
+    "wal_receiver_timeout",
+];
+
+/// How much of the cluster's configuration the server runs with.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Mode {
+    /// All of it, at the member's address.
+    Reads,
+    /// The same, with the server log on standard error so that `hactl` can show why it failed.
+    Rehearsal,
+    /// No clients, little memory.
+    ReplayOnly,
+    /// The same without preloaded libraries.
+    NoLibraries,
+}
+
+/// One run of the server.
+pub(super) struct HotStandby<'a> {
+    pub(super) member: &'a config::Member,
+    /// The member's state directory, where its agent keeps the certificate.
+    pub(super) state_dir: &'a Path,
+    pub(super) user: &'a OsUser,
+    pub(super) mode: Mode,
+}
+
+impl HotStandby<'_> {
+    /// Whether clients can connect.
+    pub(super) fn serves_reads(&self) -> bool {
+        self.mode <= Mode::Rehearsal
+    }
+
+    /// The private socket of the server.
+    pub(super) fn target(&self, spool: PathBuf) -> Target {
+        let private = server_at(spool);
+        match self.serves_reads() {
+            true => Target { port: self.member.address.port(), ..private },
+            false => private,
+        }
+    }
+
+    /// Turns the command-line options of a plain recovery into this server's. `floor` has the limits that the WAL
+    /// requires.
+    pub(super) fn adjust(
+        &self,
+        spool: &Path,
+        spec: &ClusterSpec,
+        floor: &BTreeMap<&'static str, u64>,
+        options: &mut Vec<(String, String)>,
+    ) {
+        let path = |path: &Path| path.to_string_lossy().into_owned();
+        options.retain(|(name, _)| match self.serves_reads() {
+            true => {
+                RECOVERY_OPTIONS.contains(&name.as_str())
+                    || name.starts_with("recovery_target")
+                    || floor.contains_key(name.as_str())
+            }
+            false => name != "config_file" && name != RETRY_INTERVAL,
+        });
+        for (name, value) in options.iter_mut().filter(|_| self.serves_reads()) {
+            let configured = spec.parameters.get(name).and_then(|text| text.parse::<u64>().ok());
+            if floor.contains_key(name.as_str()) && configured > value.parse().ok() {
+                *value = configured.unwrap_or_default().to_string();
+            }
+        }
+        let mut set = |name: &str, value: &str| options.push((name.to_owned(), value.to_owned()));
+        set("config_file", &path(&spool.join(CONFIG_FILE)));
+        if self.mode == Mode::NoLibraries {
+            set("shared_preload_libraries", "");
+            set("session_preload_libraries", "");
+        }
+        if !self.serves_reads() {
+            return;
+        }
+        set("listen_addresses", &self.member.listen_addresses);
+        set("port", &self.member.address.port().to_string());
+        set("unix_socket_permissions", "0700");
+        set("hba_file", &path(&spool.join(HBA_FILE)));
+        set("ident_file", &path(&spool.join(IDENT_FILE)));
+        set("cluster_name", &format!("{}/{}", self.member.cluster, self.member.name));
+        set("hot_standby", "on");
+        // As on any member: a demoted primary's slots and the WAL's replication origins need them.
+        let slots = spec.parameters.get("max_replication_slots").and_then(|text| text.parse().ok());
+        set("max_replication_slots", &slots.unwrap_or(0).max(REPLICATION_SLOTS_MIN).to_string());
+        set("wal_level", spec.parameters.get("wal_level").map_or("replica", String::as_str));
+        // A client's crashed backend must not end replay.
+        set("restart_after_crash", "on");
+        // If a superuser calls pg_promote(), no commit is acknowledged until the server has been stopped.
+        set("default_transaction_read_only", "on");
+        set("synchronous_standby_names", "quorate_standby_cluster");
+        for name in ["max_standby_archive_delay", "max_standby_streaming_delay"] {
+            let bounded = spec.parameters.get(name).filter(|value| !value.trim().starts_with('-'));
+            set(name, bounded.map_or(CONFLICT_DELAY, String::as_str));
+        }
+        let has_log = self.mode == Mode::Reads && self.member.log_dir.is_dir();
+        set("logging_collector", if has_log { "on" } else { "off" });
+        set("log_directory", &path(&self.member.log_dir));
+    }
+
+    /// Writes the configuration files. Returns whether one changed, which takes a reload.
+    pub(super) fn write_files(
+        &self,
+        spool: &Path,
+        spec: &ClusterSpec,
+        poll_interval: Duration,
+    ) -> io::Result<bool> {
+        let quoted = |path: &Path| {
+            conf::quote(&path.to_string_lossy())
+                .ok_or_else(|| io::Error::other("a path has a line break"))
+        };
+        let base = if self.serves_reads() { "postgresql.base.conf" } else { "postgresql.conf" };
+        let mut text = format!("include_if_exists {}\n", quoted(&self.member.data_dir.join(base))?);
+        if self.serves_reads() {
+            text += &conf::render_operator(&spec.parameters).map_err(io::Error::other)?;
+            let tls::Files { certificate, key } = tls::Files::within(self.state_dir);
+            let written = std::fs::metadata(&certificate).and_then(|file| file.modified());
+            if let Ok(written) = written
+                && !spec.parameters.keys().any(|name| tls::is_operators(name))
+            {
+                // The time makes a renewed certificate a change of this file.
+                let (certificate, key) = (quoted(&certificate)?, quoted(&key)?);
+                text += &format!(
+                    "# {written:?}\nssl = on\nssl_cert_file = {certificate}\nssl_key_file = {key}\n"
+                );
+            }
+        }
+        text += &format!("{RETRY_INTERVAL} = {}\ninclude '{SOURCE}'\n", poll_interval.as_millis());
+        let contents = [
+            (HBA_FILE, render_hba(&spec.hba)),
+            (IDENT_FILE, spec.ident.join("\n") + "\n"),
+            (CONFIG_FILE, text),
+        ];
+        let write = || {
+            contents.iter().try_fold(false, |changed, (name, text)| {
+                let path = spool.join(name);
+                Ok(files::write_if_changed(&path, text.as_bytes(), 0o600, self.user)? | changed)
+            })
+        };
+        files::as_user::<_, files::Error>(self.user, spool, write).map_err(io::Error::other)
+    }
+}
+
+/// Raises `floor` to the limits in a control file. A restart replays older, lower values again, so none is lowered.
+/// Returns whether one rose.
+pub(super) fn raise(
+    floor: &mut BTreeMap<&'static str, u64>,
+    required: &BTreeMap<&'static str, u64>,
+) -> bool {
+    let before = floor.clone();
+    for (name, value) in required {
+        let own = floor.entry(name).or_default();
+        *own = (*own).max(*value);
+    }
+    *floor != before
+}
+
+/// Only this node reaches the socket, so the first rule makes the operator's `local` rules irrelevant.
+fn render_hba(rules: &[String]) -> String {
+    let rules = if rules.is_empty() { DEFAULT_RULE.to_owned() } else { rules.join("\n") };
+    format!("local all all trust\n{rules}\n")
+}

@@ -1,0 +1,245 @@
+//! The part of a promotion that runs before it takes the repositories over.
+//!
+//! `hactl` pauses the member's follower and starts PostgreSQL itself: as a standby, at the member's address, with the
+//! settings that it will have as the primary, until it has replayed all WAL. The data stays a standby's, so after a
+//! refusal the member simply follows again.
+
+use std::fs::{File, TryLockError};
+use std::io;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use quorate_backup::keep::Place;
+use tokio::time::{Instant, sleep};
+
+use super::hot_standby::{HotStandby, Mode, raise};
+use super::recover::{self, Order, Watched};
+use super::replay_state::{Progress, Sample};
+use crate::config;
+use crate::domain::state::ClusterSpec;
+use crate::domain::types::Lsn;
+use crate::postgres::sql::Session;
+use crate::postgres::{connect, controldata};
+
+/// Lock files in the member's state directory. Locks end with their process, so a killed promotion leaves nothing.
+const PROMOTION_LOCK: &str = "promotion.lock";
+const FOLLOWER_LOCK: &str = "follower.lock";
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
+/// The follower holds the promotion lock for a moment when it tests it.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
+/// The follower's server writes a restartpoint when it stops.
+const STOP_TIMEOUT: Duration = Duration::from_secs(1800);
+/// Replay that finds no more WAL for this long is at the end.
+const END_OF_WAL: Duration = Duration::from_secs(3);
+/// Replay that neither advances nor fetches WAL for this long has failed.
+const STALL_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Why a promotion could not finish.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// Another promotion runs.
+    #[error("another promotion of this member is running")]
+    Busy,
+    /// The follower does not stop.
+    #[error("the member's standby server did not stop within {} s", STOP_TIMEOUT.as_secs())]
+    StillFollowing,
+    /// A lock file cannot be used.
+    #[error("could not lock the member: {0}")]
+    Lock(#[from] io::Error),
+    /// PostgreSQL did not start, or exited.
+    #[error(transparent)]
+    Recovery(#[from] recover::Error),
+    /// The control file cannot be read.
+    #[error(transparent)]
+    Control(#[from] controldata::Error),
+    /// PostgreSQL runs and refuses sessions.
+    #[error("PostgreSQL does not accept connections with these settings: {0}")]
+    Session(connect::Error),
+    /// The WAL cannot be replayed.
+    #[error("replay stopped at {replayed}, but the WAL ends at {end}: {why}")]
+    Incomplete {
+        /// End of the replayed WAL.
+        replayed: Lsn,
+        /// End of the WAL in the repository.
+        end: Lsn,
+        /// The cause, as far as it is known.
+        why: String,
+    },
+}
+
+/// Takes a lock; `None` if another process holds it.
+fn try_lock(path: &Path) -> io::Result<Option<File>> {
+    let file = File::options().create(true).append(true).mode(0o600).open(path)?;
+    match file.try_lock() {
+        Ok(()) => Ok(Some(file)),
+        Err(TryLockError::WouldBlock) => Ok(None),
+        Err(TryLockError::Error(error)) => Err(error),
+    }
+}
+
+async fn lock_within(path: &Path, timeout: Duration) -> io::Result<Option<File>> {
+    let begun = Instant::now();
+    loop {
+        match try_lock(path)? {
+            None if begun.elapsed() < timeout => sleep(POLL_INTERVAL).await,
+            lock => return Ok(lock),
+        }
+    }
+}
+
+/// Whether a promotion wants the member's data.
+pub(super) fn is_requested(state_dir: &Path) -> bool {
+    matches!(try_lock(&state_dir.join(PROMOTION_LOCK)), Ok(None))
+}
+
+/// The lock that the follower holds while it works on the data; `None` during a promotion.
+pub(super) fn lock_for_follower(state_dir: &Path) -> io::Result<Option<File>> {
+    if is_requested(state_dir) { Ok(None) } else { try_lock(&state_dir.join(FOLLOWER_LOCK)) }
+}
+
+/// Keeps the follower away from the member's data until it is dropped.
+#[derive(Debug)]
+pub struct FollowerPause {
+    _locks: [File; 2],
+}
+
+impl FollowerPause {
+    /// Asks the follower to stop, and waits for that.
+    ///
+    /// # Errors
+    /// Another promotion runs, or the follower does not stop.
+    pub async fn request(state_dir: &Path) -> Result<Self, Error> {
+        let request = lock_within(&state_dir.join(PROMOTION_LOCK), LOCK_TIMEOUT).await?;
+        let request = request.ok_or(Error::Busy)?;
+        let data = lock_within(&state_dir.join(FOLLOWER_LOCK), STOP_TIMEOUT).await?;
+        Ok(Self { _locks: [request, data.ok_or(Error::StillFollowing)?] })
+    }
+}
+
+/// A start of PostgreSQL that proves that a promotion can finish.
+#[derive(Debug)]
+pub struct Rehearsal<'a> {
+    /// The member.
+    pub member: &'a config::Member,
+    /// Its state directory.
+    pub state_dir: &'a Path,
+    /// The configuration that the cluster will have.
+    pub spec: &'a ClusterSpec,
+    /// End of the WAL in the repository. It may lie inside a record.
+    pub end: Lsn,
+    /// The LSN that replay must reach: the token's, if there is one.
+    pub required: Lsn,
+}
+
+impl Rehearsal<'_> {
+    /// Replays all WAL, and stops the server again.
+    ///
+    /// # Errors
+    /// PostgreSQL does not start with these settings, or does not reach the end.
+    pub async fn run(
+        &self,
+        order: &Order<'_>,
+        place: &Place,
+        watched: &Watched,
+    ) -> Result<(), Error> {
+        let (member, state_dir) = (self.member, self.state_dir);
+        let server = HotStandby { member, state_dir, user: order.user, mode: Mode::Rehearsal };
+        let required = async || {
+            controldata::read(order.binaries, order.user, order.data).await.map(|c| c.floor)
+        };
+        let mut floor = required().await?;
+        loop {
+            let adjust = |spool: &Path, options: &mut Vec<(String, String)>| {
+                server.adjust(spool, self.spec, &floor, options);
+                server.write_files(spool, self.spec, Duration::from_secs(1)).map(drop)
+            };
+            let watch = |spool: PathBuf| -> BoxFuture<'_, Result<Option<Lsn>, Error>> {
+                Box::pin(self.watch(Session::new(server.target(spool), QUERY_TIMEOUT), watched))
+            };
+            let outcome = recover::follow_with(order, place, watched, &floor, &adjust, watch).await;
+            // If the WAL needs higher limits, the server pauses (version 13 exits) and the control file has them.
+            if matches!(outcome, Ok(Ok(None))) || !raise(&mut floor, &required().await?) {
+                return match outcome?? {
+                    None => Ok(()),
+                    Some(paused) => Err(self.incomplete(paused, "replay is paused".to_owned())),
+                };
+            }
+        }
+    }
+
+    /// Waits for the end of the WAL. Returns the LSN if the server pauses before it.
+    async fn watch(&self, mut session: Session, watched: &Watched) -> Result<Option<Lsn>, Error> {
+        let mut progress = Progress::new(Instant::now());
+        let mut fetched = (0, Instant::now());
+        loop {
+            match Sample::take(&mut session).await {
+                Ok(sample) if sample.paused => return Ok(Some(sample.replayed)),
+                Ok(sample) => _ = progress.record(&sample, Instant::now()),
+                // Class 57 is "operator intervention", such as a recovery conflict; so is class 40.
+                Err(connect::Error::Server { code, .. })
+                    if code.starts_with("57") || code.starts_with("40") => {}
+                Err(error @ connect::Error::Server { .. }) => return Err(Error::Session(error)),
+                Err(_) => {}
+            }
+            let replayed = progress.replayed;
+            if replayed >= self.end {
+                return Ok(None);
+            }
+            if let Some(why) = watched.told() {
+                return Err(self.incomplete(replayed, why));
+            }
+            let files = watched.files.load(Ordering::Relaxed);
+            if files != fetched.0 {
+                fetched = (files, Instant::now());
+            }
+            let is_waiting = progress.is_exhausted_for(END_OF_WAL, Instant::now())
+                && Sample::take(&mut session)
+                    .await
+                    .is_ok_and(|now| now.waits_for_wal && now.replayed == replayed);
+            if is_waiting && fetched.1.elapsed() >= END_OF_WAL {
+                return match replayed >= self.required {
+                    true => Ok(None),
+                    false => {
+                        Err(self.incomplete(replayed, "the next record is invalid".to_owned()))
+                    }
+                };
+            }
+            if progress.advanced_at.max(fetched.1).elapsed() > STALL_TIMEOUT {
+                return Err(self.incomplete(replayed, "replay does not advance".to_owned()));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    fn incomplete(&self, replayed: Lsn, why: String) -> Error {
+        Error::Incomplete { replayed, end: self.end, why }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_promotion_and_the_follower_exclude_each_other() {
+        let dir = tempfile::tempdir().unwrap();
+        let following = lock_for_follower(dir.path()).unwrap().unwrap();
+        let follower = async {
+            while !is_requested(dir.path()) {
+                sleep(POLL_INTERVAL).await;
+            }
+            drop(following);
+        };
+        let (pause, ()) = tokio::join!(FollowerPause::request(dir.path()), follower);
+        assert!(pause.is_ok() && lock_for_follower(dir.path()).unwrap().is_none());
+        assert!(matches!(FollowerPause::request(dir.path()).await, Err(Error::Busy)));
+        drop(pause);
+        assert!(
+            lock_within(&dir.path().join(FOLLOWER_LOCK), STOP_TIMEOUT).await.unwrap().is_some()
+        );
+    }
+}

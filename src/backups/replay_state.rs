@@ -1,0 +1,96 @@
+//! Samples of a standby's replay, and the lag that follows from them.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::domain::types::{Lsn, WallMillis};
+use crate::postgres::connect;
+use crate::postgres::sql::Session;
+
+const QUERY: &str = "SELECT r AS recovery, coalesce(pg_last_wal_replay_lsn(), '0/0') AS replayed, \
+    CASE WHEN r THEN pg_is_wal_replay_paused() ELSE false END AS paused, \
+    (SELECT coalesce(latest_end_lsn, '0/0') FROM pg_stat_wal_receiver WHERE status = 'streaming') AS source_end, \
+    (extract(epoch FROM pg_last_xact_replay_timestamp()) * 1000)::bigint AS committed, \
+    EXISTS (SELECT FROM pg_stat_activity WHERE backend_type = 'startup' \
+        AND wait_event IN ('RecoveryRetrieveRetryInterval', 'RecoveryWalStream')) AS waits_for_wal \
+    FROM pg_is_in_recovery() r";
+
+/// The state of replay at one moment.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Sample {
+    /// False if somebody has promoted the server by hand.
+    pub(super) in_recovery: bool,
+    /// PostgreSQL pauses when the WAL requires higher limits than it was started with.
+    pub(super) paused: bool,
+    pub(super) replayed: Lsn,
+    /// End of the primary's WAL, while the server streams.
+    pub(super) source_end: Option<Lsn>,
+    /// Time of the last replayed commit.
+    pub(super) committed: Option<WallMillis>,
+    /// Whether the startup process has replayed all that it could get.
+    pub(super) waits_for_wal: bool,
+}
+
+impl Sample {
+    pub(super) async fn take(session: &mut Session) -> Result<Self, connect::Error> {
+        let row = session.row(QUERY).await?;
+        Ok(Self {
+            in_recovery: row.flag("recovery")?,
+            paused: row.flag("paused")?,
+            replayed: row.lsn("replayed")?,
+            source_end: row.parse_optional("source_end")?,
+            committed: row.parse_optional("committed")?.map(WallMillis),
+            waits_for_wal: row.flag("waits_for_wal")?,
+        })
+    }
+}
+
+/// Tracks whether replay advances.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Progress {
+    pub(super) replayed: Lsn,
+    pub(super) advanced_at: Instant,
+    /// Whether the server was seen to wait for WAL at this LSN.
+    exhausted: bool,
+}
+
+impl Progress {
+    pub(super) fn new(now: Instant) -> Self {
+        Self { replayed: Lsn(0), advanced_at: now, exhausted: false }
+    }
+
+    /// Returns whether replay has advanced since the last sample.
+    pub(super) fn record(&mut self, sample: &Sample, now: Instant) -> bool {
+        let advanced = sample.replayed != self.replayed;
+        if advanced {
+            *self = Self { replayed: sample.replayed, ..Self::new(now) };
+        }
+        self.exhausted |= sample.waits_for_wal;
+        advanced
+    }
+
+    /// Whether no WAL has been available for `time`. A recovery conflict or a slow download is not that.
+    pub(super) fn is_exhausted_for(&self, time: Duration, now: Instant) -> bool {
+        self.exhausted && now.duration_since(self.advanced_at) >= time
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn blocked_replay_has_not_caught_up() {
+        let (start, second) = (Instant::now(), Duration::from_secs(1));
+        let sample =
+            |lsn, waits_for_wal| Sample { replayed: Lsn(lsn), waits_for_wal, ..Sample::default() };
+        let mut progress = Progress::new(start);
+        assert!(progress.record(&sample(5, true), start));
+        assert!(!progress.is_exhausted_for(second, start));
+        assert!(!progress.record(&sample(5, false), start + second), "it polls the repository");
+        assert!(progress.is_exhausted_for(second, start + second));
+        assert!(progress.record(&sample(9, false), start + second));
+        assert!(!progress.is_exhausted_for(second, start + 99 * second));
+    }
+}

@@ -1,0 +1,88 @@
+//! `hactl backup config`: prints the cluster configuration that the repository stores.
+
+use clap::Args;
+use quorate_backup::configuration;
+use serde::Serialize;
+
+use super::{Known, failed};
+use crate::cli::failure::Failure;
+use crate::cli::output::{self, Format};
+use crate::config;
+
+/// Arguments of `hactl backup config`.
+#[derive(Debug, Args)]
+pub(super) struct ConfigArgs {
+    /// Print every stored version, oldest first
+    #[arg(long)]
+    all: bool,
+    /// The system identifier, if the repository has several clusters of one name
+    #[arg(long, value_name = "ID")]
+    system: Option<String>,
+}
+
+#[derive(Debug, Serialize)]
+struct Versions {
+    cluster: String,
+    system: String,
+    versions: Vec<Version>,
+}
+
+#[derive(Debug, Serialize)]
+struct Version {
+    saved_unix_ms: u64,
+    control_plane: String,
+    revision: u64,
+    configuration: toml::Table,
+}
+
+pub(super) async fn run(
+    args: &ConfigArgs,
+    known: &Known,
+    cluster: Option<&str>,
+    format: Format,
+) -> Result<(), Failure> {
+    let mut found = known.places(cluster).await?;
+    found.retain(|(_, system)| args.system.as_ref().is_none_or(|wanted| wanted == system));
+    let (cluster, system) = match found.as_slice() {
+        [one] => one.clone(),
+        [] => {
+            return Err(Failure::refused(
+                "the repository has no such cluster",
+                "see `hactl backup list`",
+            ));
+        }
+        _ => {
+            let text = "the repository has several clusters: name one with --cluster or --system";
+            return Err(Failure::Usage(text.to_owned()));
+        }
+    };
+    let place = known.open(&cluster, &system).await?;
+    let mut versions = Vec::new();
+    for name in configuration::names(&place.sites).await.map_err(failed)?.iter().rev() {
+        match configuration::read(&place.sites, &place.seal, name).await {
+            Ok(stored) => versions.push(Version {
+                saved_unix_ms: stored.saved_at.0,
+                control_plane: stored.control_plane,
+                revision: stored.revision,
+                configuration: config::document(&stored.spec),
+            }),
+            Err(error @ quorate_backup::Error::Damaged { .. }) => output::note(&error.to_string())?,
+            Err(error) => return Err(failed(error)),
+        }
+        if !args.all && !versions.is_empty() {
+            break;
+        }
+    }
+    if versions.is_empty() {
+        let text = format!("the repository has no configuration of cluster {cluster}");
+        return Err(Failure::refused(text, "the primary's node stores it: upgrade hanode there"));
+    }
+    versions.reverse();
+    let mut texts = Vec::new();
+    for Version { saved_unix_ms, control_plane, revision, configuration } in &versions {
+        let (at, body) =
+            (output::time(*saved_unix_ms), toml::to_string_pretty(configuration).map_err(failed)?);
+        texts.push(format!("# cluster {cluster}, revision {revision} of control plane {control_plane}, stored {at}\n{body}"));
+    }
+    output::value(format, &Versions { cluster, system, versions }, || texts.join("\n"))
+}

@@ -1,0 +1,226 @@
+//! The checks of a promotion before it takes the repositories over. A refusal here leaves their owner unchanged, so the
+//! other data center can still be promoted with the token.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use quorate_backup::log::Reach;
+use tokio::time::{Instant, sleep};
+
+use super::{Here, LOOK};
+use crate::backups::configuration::{self, Current};
+use crate::backups::promotion::Rehearsal;
+use crate::backups::recover::Watched;
+use crate::cli::backup::{failed, watched};
+use crate::cli::clusters::send_adoption;
+use crate::cli::failure::Failure;
+use crate::cli::operate::{refuse_on, requested_by};
+use crate::cli::{Context, output};
+use crate::convert;
+use crate::domain::specification::{Merged, StoredSpec};
+use crate::domain::state::{ClusterSpec, SynchronousMode};
+use crate::domain::types::Lsn;
+use crate::pb::v1;
+use crate::postgres::distribution::Machine;
+use crate::postgres::standalone::{self, Settings};
+use crate::postgres::{adopt, files};
+
+/// How long the agent may take to report the stopped data directory.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(60);
+/// The adoption's rule against a standby's data. The promotion itself resolves it.
+const STANDBY_RULE: &str = "adopt.standby";
+
+/// The configuration that the promoted cluster gets.
+pub(super) struct Configuration {
+    own: Current,
+    stored: Option<StoredSpec>,
+    /// The values of `--set`.
+    set: BTreeMap<String, String>,
+    /// Parameters in the data directory's files, once they have been read.
+    in_files: BTreeMap<String, String>,
+}
+
+impl Configuration {
+    /// Reads the repository's configuration and this control plane's.
+    pub(super) async fn load(
+        context: &mut Context,
+        here: &Here<'_>,
+        set: &[String],
+    ) -> Result<Self, Failure> {
+        let usage = |error: standalone::Error| Failure::Usage(error.to_string());
+        Settings::parse(set)
+            .map_err(usage)?
+            .check(&here.binaries, &here.user)
+            .await
+            .map_err(usage)?;
+        let set = set.iter().filter_map(|argument| argument.split_once('='));
+        let set =
+            set.map(|(name, value)| (name.trim().to_ascii_lowercase(), value.to_owned())).collect();
+        let own = Current::fetch(&mut context.client, &here.cluster).await.map_err(failed)?;
+        let (stored, warnings) = configuration::read_newest(&here.place).await.map_err(failed)?;
+        let loaded = Self { own, stored, set, in_files: BTreeMap::new() };
+        let kept =
+            loaded.merged().left_out.into_iter().map(|line| format!("not taken over: {line}"));
+        for line in warnings.into_iter().chain(kept) {
+            output::note(&line)?;
+        }
+        Ok(loaded)
+    }
+
+    fn merged(&self) -> Merged {
+        let own = || self.own.to_stored("", None);
+        let mut stored = self.stored.clone().unwrap_or_else(own);
+        stored.spec.parameters.extend(self.in_files.clone());
+        let mut merged = stored.merge_into(self.own.destination());
+        merged.spec.parameters.retain(|name, _| !self.set.contains_key(&name.to_ascii_lowercase()));
+        merged.spec.parameters.extend(self.set.clone());
+        merged
+    }
+
+    /// Gives the stopped data directory the stored configuration, and overrides it where the cluster will differ.
+    pub(super) fn install(&mut self, here: &Here<'_>) -> Result<(), Failure> {
+        let (data, user) = (&here.own.data_dir, &here.user);
+        let stored = self.stored.as_ref().map(|stored| &stored.spec);
+        configuration::install(stored, data, user).map_err(failed)?;
+        let read = || adopt::read(data, &adopt::places(data, &Machine::default()));
+        standalone::detach(data, user, Some(&Settings::default())).map_err(failed)?;
+        self.in_files = files::as_user(user, data, read).map_err(failed)?.parameters;
+        let mut overrides = self.merged().spec.parameters;
+        // A replay never archives.
+        overrides.retain(|name, value| {
+            self.in_files.get(name).is_some_and(|old| old != value) && !name.starts_with("archive_")
+        });
+        let arguments: Vec<_> =
+            overrides.iter().map(|(name, value)| format!("{name}={value}")).collect();
+        let overrides = Settings::parse(&arguments).map_err(failed)?;
+        standalone::detach(data, user, Some(&overrides)).map(drop).map_err(failed)
+    }
+
+    /// Makes it the control plane's configuration, or only has the control plane check it.
+    pub(super) async fn submit(
+        &self,
+        context: &mut Context,
+        cluster: &str,
+        dry_run: bool,
+    ) -> Result<(), Failure> {
+        let request = v1::UpdateSpecRequest {
+            cluster: cluster.to_owned(),
+            expect_revision: self.own.revision,
+            spec: Some(convert::spec(&self.merged().spec)),
+            dry_run,
+            requested_by: requested_by(),
+            // No member has told the leader PostgreSQL's parameters yet. The rehearsal checks them.
+            no_validate: true,
+        };
+        context.client.update_spec(request).await?;
+        Ok(())
+    }
+}
+
+/// Refuses a member that the control plane would not grant an epoch, or that could not open for writes.
+pub(super) fn check_members(
+    cluster: &v1::Cluster,
+    member: &str,
+    configuration: &Configuration,
+) -> Result<(), Failure> {
+    member_problem(cluster, member, &configuration.merged().spec)
+        .map_or(Ok(()), |(text, hint)| Err(Failure::refused(text, hint)))
+}
+
+fn member_problem(
+    cluster: &v1::Cluster,
+    member: &str,
+    spec: &ClusterSpec,
+) -> Option<(String, &'static str)> {
+    let tags = |m: &v1::Member| m.tags.clone().unwrap_or_default();
+    let may_lead = |m: &v1::Member| !m.nofailover && tags(m).delay_ms == 0;
+    if !cluster.members.iter().any(|m| m.name == member && may_lead(m)) {
+        let text =
+            format!("member {member} is not registered, or has the tag nofailover or delay_ms");
+        return Some((text, "promote another member, or remove the tag and restart hanode"));
+    }
+    let is_up = |m: &v1::Member| {
+        matches!(m.reachability(), v1::Reachability::Reporting | v1::Reachability::Awaited)
+    };
+    let others = cluster.members.iter().filter(|m| m.name != member);
+    let standbys = others.filter(|m| is_up(m) && may_lead(m) && !tags(m).nosync).count();
+    let needed = spec.write_quorum_min as usize;
+    (spec.synchronous != SynchronousMode::Async && standbys < needed).then(|| {
+        let text = format!("write_quorum_min is {needed}, but only {standbys} other members can be synchronous standbys");
+        (text, "start the other members, or lower it with `hactl config set write_quorum_min=0`")
+    })
+}
+
+/// Starts PostgreSQL with the cluster's settings and replays all WAL. `required` is the token's LSN.
+pub(super) async fn rehearse(
+    context: &Context,
+    here: &Here<'_>,
+    configuration: &Configuration,
+    reach: &Reach,
+    required: Lsn,
+) -> Result<(), Failure> {
+    let (program, spec) = (std::env::current_exe()?, configuration.merged().spec);
+    let state_dir = here.node.member_state_dir(here.own);
+    // Data of a later timeline came from a repository that is lost: it has all the WAL there is.
+    let timeline = here.control().await?.newest_timeline();
+    let end = if timeline > reach.timeline() { Lsn(1) } else { reach.to };
+    let order = here.order(timeline.max(reach.timeline()), &program);
+    let rehearsal =
+        Rehearsal { member: here.own, state_dir: &state_dir, spec: &spec, end, required };
+    let replay = Watched::default();
+    let progress =
+        || format!("test start: {} WAL files replayed", replay.files.load(Ordering::Relaxed));
+    watched(rehearsal.run(&order, &here.place, &replay), context.format, progress).await.map_err(
+        |error| {
+            Failure::refused(
+                format!("member {} cannot become the primary: {error}", here.own.name),
+                "fix the cause, or override a parameter with --set NAME=VALUE, and promote again",
+            )
+        },
+    )
+}
+
+/// Runs the adoption's checks on the stopped standby.
+pub(super) async fn check_adoption(context: &mut Context, here: &Here<'_>) -> Result<(), Failure> {
+    let request = v1::AdoptClusterRequest {
+        cluster: here.cluster.clone(),
+        primary: here.own.name.to_string(),
+        requested_by: requested_by(),
+        dry_run: true,
+        alone: true,
+    };
+    let begun = Instant::now();
+    loop {
+        let mut problems = send_adoption(context, &request).await?.problems;
+        problems.retain(|problem| problem.rule != STANDBY_RULE);
+        if problems.is_empty() || begun.elapsed() > REPORT_TIMEOUT {
+            return refuse_on(&problems);
+        }
+        sleep(LOOK).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_member_that_could_not_open_for_writes_is_refused() {
+        let member = |name: &str, reachability: v1::Reachability| v1::Member {
+            name: name.to_owned(),
+            reachability: reachability.into(),
+            ..Default::default()
+        };
+        let members =
+            vec![member("x", v1::Reachability::Reporting), member("y", v1::Reachability::Silent)];
+        let mut cluster = v1::Cluster { members, ..Default::default() };
+        let mut spec = ClusterSpec::of(["x", "y"].map(|name| name.parse().unwrap()).into());
+        assert_eq!(member_problem(&cluster, "x", &spec), None);
+        spec.write_quorum_min = 1;
+        assert!(member_problem(&cluster, "x", &spec).unwrap().0.contains("only 0 other"));
+        assert_eq!(member_problem(&cluster, "y", &spec), None);
+        cluster.members[1].nofailover = true;
+        assert!(member_problem(&cluster, "y", &spec).unwrap().0.contains("nofailover"));
+    }
+}

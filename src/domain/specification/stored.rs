@@ -1,0 +1,250 @@
+//! The cluster configuration as a backup repository stores it, and how it is merged into the configuration of a
+//! control plane that takes the data over.
+//!
+//! The merge is three-way. New nodes are often set up from the files that the cluster was created with, and those
+//! still have the values and rules that were changed since. So a value that equals the original one gives way to the
+//! stored value, and a value that differs was chosen for the new nodes and stays.
+
+use serde::{Deserialize, Serialize};
+
+use super::{ClusterSpec, DatabaseSpec, RoleSpec, SpecChange, problems};
+use crate::level::Level;
+use crate::types::WallMillis;
+
+/// The file in a restored data directory that carries a [`StoredSpec`] to the adoption.
+pub const STORED_FILE: &str = "quorate.cluster.json";
+
+/// One version of a cluster's configuration.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct StoredSpec {
+    /// When it was stored.
+    pub saved_at: WallMillis,
+    /// The control plane that ran the cluster.
+    pub control_plane: String,
+    /// Its revision in that control plane.
+    pub revision: u64,
+    /// The configuration.
+    pub spec: ClusterSpec,
+    /// The `[[cluster]]` section of the node that stored it, if it had one.
+    #[serde(default)]
+    pub initial: Option<ClusterSpec>,
+}
+
+/// The control plane that takes the data over.
+#[derive(Debug, Clone, Copy)]
+pub struct Destination<'a> {
+    /// Its configuration of the cluster.
+    pub spec: &'a ClusterSpec,
+    /// Whether it has run the cluster before. Its configuration is then no default, and all of it stays.
+    pub ran_before: bool,
+    /// Number of members.
+    pub members: usize,
+    /// The features that all its nodes know.
+    pub level: Level,
+}
+
+/// The result of [`StoredSpec::merge_into`].
+#[derive(Debug, Clone, PartialEq)]
+pub struct Merged {
+    /// The configuration to use.
+    pub spec: ClusterSpec,
+    /// Stored settings that are not used, each with the reason.
+    pub left_out: Vec<String>,
+}
+
+impl StoredSpec {
+    /// Which version it is, for a person.
+    pub fn describe(&self) -> String {
+        let (plane, at) =
+            (crate::alarm::bounded(&self.control_plane), crate::calendar::second(self.saved_at.0));
+        format!("revision {} of control plane {plane}, stored {at}", self.revision)
+    }
+
+    /// Merges this configuration into the destination's. Lease timing and member names always stay the destination's.
+    pub fn merge_into(&self, to: Destination<'_>) -> Merged {
+        let (own, stored) = (to.spec, &self.spec);
+        let defaults = ClusterSpec::of(own.bootstrap_members.clone());
+        let initial = (!to.ran_before).then(|| self.initial.as_ref().unwrap_or(&defaults));
+        let mut merged = Merged { spec: own.clone(), left_out: Vec::new() };
+
+        let is_initial = |name: &String, value: &String| {
+            initial.is_some_and(|initial| initial.parameters.get(name) == Some(value))
+        };
+        merged.spec.parameters.retain(|name, value| !is_initial(name, value));
+        for (name, value) in &stored.parameters {
+            let kept = merged.spec.parameters.entry(name.clone()).or_insert_with(|| value.clone());
+            if kept != value {
+                let change = SpecChange::new(name.as_str(), Some(value), Some(kept)).shown();
+                let (value, kept) =
+                    (change.old.unwrap_or_default(), change.new.unwrap_or_default());
+                merged.left_out.push(format!("{name} = {value}: this control plane sets {kept}"));
+            }
+        }
+        merged.spec.hba = merge_lines(&own.hba, &stored.hba, initial.map(|spec| &spec.hba));
+        merged.spec.ident = merge_lines(&own.ident, &stored.ident, initial.map(|spec| &spec.ident));
+
+        macro_rules! take {
+            ($first:ident $(, $more:ident)*) => {
+                let of = |spec: &ClusterSpec| (spec.$first, $(spec.$more),*);
+                if of(own) != of(stored) {
+                    if initial.is_some_and(|initial| of(initial) == of(own)) {
+                        merged.try_change(stringify!($first), to, |spec| {
+                            spec.$first = stored.$first;
+                            $(spec.$more = stored.$more;)*
+                        });
+                    } else {
+                        let keys = stringify!($first $(, $more)*);
+                        merged.left_out.push(format!("{keys}: this control plane's setting stays"));
+                    }
+                }
+            };
+        }
+        // These three only make sense together.
+        take!(synchronous, write_quorum, write_quorum_min);
+        take!(shrink_after_ms);
+        take!(sync_lag_bytes_max);
+        take!(max_lag_bytes);
+        take!(slot_ttl_ms);
+        take!(crash_failovers_max);
+        take!(crash_window_ms);
+        take!(failsafe);
+        take!(early_takeover);
+        take!(encryption_required);
+
+        // A password file belongs to the old nodes, and the agent would read it as root. The role is in the data.
+        let roles = stored.roles.iter().map(|r| RoleSpec { password_file: None, ..r.clone() });
+        let roles = merge_named(&own.roles, roles, initial.map(|s| &s.roles), |r| &r.name);
+        let databases = merge_named(
+            &own.databases,
+            stored.databases.iter().cloned(),
+            initial.map(|spec| &spec.databases),
+            |database: &DatabaseSpec| &database.name,
+        );
+        merged.try_change("roles and databases", to, |spec| {
+            (spec.roles, spec.databases) = (roles, databases);
+        });
+        merged
+    }
+}
+
+impl Merged {
+    /// Makes a change unless the destination cannot run with it, such as a quorum that it has too few members for.
+    fn try_change(
+        &mut self,
+        what: &str,
+        to: Destination<'_>,
+        change: impl FnOnce(&mut ClusterSpec),
+    ) {
+        let mut changed = self.spec.clone();
+        change(&mut changed);
+        let known = problems(&self.spec, to.members);
+        let new = problems(&changed, to.members).into_iter().find(|found| !known.contains(found));
+        match new {
+            Some(problem) => self.left_out.push(format!("{what}: {}", problem.what())),
+            None if changed.level() > to.level.max(self.spec.level()) => {
+                self.left_out.push(format!("{what}: some nodes run a version without it"));
+            }
+            None => self.spec = changed,
+        }
+    }
+}
+
+/// The stored lines in their order, since the first match decides. A line that only the destination has goes after the
+/// line that it follows there, unless it is an initial line: that one was removed.
+fn merge_lines(own: &[String], stored: &[String], initial: Option<&Vec<String>>) -> Vec<String> {
+    let (mut lines, mut next) = (stored.to_vec(), 0);
+    for line in own {
+        if let Some(at) = lines.iter().position(|known| known == line) {
+            next = next.max(at + 1);
+        } else if initial.is_none_or(|initial| !initial.contains(line)) {
+            lines.insert(next, line.clone());
+            next += 1;
+        }
+    }
+    lines
+}
+
+/// The destination's entries without the initial ones that were removed, then the stored ones that it lacks.
+fn merge_named<T: Clone + PartialEq>(
+    own: &[T],
+    stored: impl Iterator<Item = T>,
+    initial: Option<&Vec<T>>,
+    name: impl Fn(&T) -> &String,
+) -> Vec<T> {
+    let stored: Vec<T> = stored.collect();
+    let has = |list: &[T], entry: &T| list.iter().any(|other| name(other) == name(entry));
+    let was_removed =
+        |entry: &T| !has(&stored, entry) && initial.is_some_and(|list| list.contains(entry));
+    let kept = own.iter().filter(|entry| !was_removed(entry));
+    kept.chain(stored.iter().filter(|entry| !has(own, entry))).cloned().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::SynchronousMode;
+    use crate::types::MemberName;
+
+    fn rule(network: u8) -> String {
+        format!("host all all 10.{network}.0.0/16 scram-sha-256")
+    }
+
+    fn spec(members: &str, parameters: &[(&str, &str)], networks: &[u8]) -> ClusterSpec {
+        let members = members.split(' ').map(|name| MemberName::new(name).unwrap()).collect();
+        ClusterSpec {
+            parameters: parameters.iter().map(|(k, v)| ((*k).into(), (*v).into())).collect(),
+            hba: networks.iter().copied().map(rule).collect(),
+            ..ClusterSpec::of(members)
+        }
+    }
+
+    fn stored() -> StoredSpec {
+        let initial = spec("a b c", &[("work_mem", "4MB"), ("jit", "off")], &[1, 2]);
+        let mut spec = spec("a b c", &[("work_mem", "9MB"), ("shared_buffers", "8GB")], &[3, 1]);
+        (spec.write_quorum, spec.slot_ttl_ms) = (2, 5000);
+        let (name, password_file) = ("app".to_owned(), Some("/etc/app".to_owned()));
+        spec.roles.push(RoleSpec { name, login: true, in_roles: Vec::new(), password_file });
+        let (saved_at, control_plane) = (WallMillis(1), "old".to_owned());
+        StoredSpec { saved_at, control_plane, revision: 5, spec, initial: Some(initial) }
+    }
+
+    fn merge(spec: &ClusterSpec, ran_before: bool) -> Merged {
+        let members = spec.bootstrap_members.len();
+        stored().merge_into(Destination { spec, ran_before, members, level: Level::KNOWN })
+    }
+
+    #[test]
+    fn the_original_files_do_not_undo_later_changes() {
+        let own = spec("x y z", &[("work_mem", "4MB"), ("jit", "off")], &[1, 2]);
+        let mut expected =
+            ClusterSpec { bootstrap_members: own.bootstrap_members.clone(), ..stored().spec };
+        expected.roles[0].password_file = None;
+        assert_eq!(merge(&own, false), Merged { spec: expected.clone(), left_out: Vec::new() });
+        assert_eq!(merge(&expected, false).spec, expected, "a retry changes nothing");
+    }
+
+    #[test]
+    fn settings_chosen_for_the_new_nodes_stay() {
+        let merged = merge(&spec("x y z", &[("shared_buffers", "1GB")], &[7, 1, 2, 8]), false);
+        assert_eq!(merged.spec.parameters["shared_buffers"], "1GB");
+        assert_eq!(merged.spec.hba, [7, 3, 1, 8].map(rule));
+        assert_eq!(merged.left_out, ["shared_buffers = 8GB: this control plane sets 1GB"]);
+    }
+
+    #[test]
+    fn a_control_plane_that_ran_the_cluster_keeps_its_configuration() {
+        let merged =
+            merge(&spec("x y z", &[("work_mem", "4MB"), ("jit", "off")], &[1, 2]), true).spec;
+        assert_eq!(Vec::from_iter(merged.parameters.values()), ["off", "8GB", "4MB"]);
+        assert_eq!((merged.write_quorum, merged.hba), (1, [3, 1, 2].map(rule).to_vec()));
+    }
+
+    #[test]
+    fn a_quorum_needs_enough_members() {
+        let alone = merge(&spec("x", &[], &[]), false).spec;
+        assert_eq!((alone.synchronous, alone.slot_ttl_ms), (SynchronousMode::Async, 5000));
+        let pair = merge(&ClusterSpec { write_quorum_min: 1, ..spec("x y", &[], &[]) }, false);
+        assert_eq!(pair.spec.write_quorum, 1);
+        assert!(pair.left_out[0].starts_with("synchronous: write_quorum = 2"), "{pair:?}");
+    }
+}

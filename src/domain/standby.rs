@@ -1,0 +1,87 @@
+//! A standby cluster: members that replay the WAL of a cluster in another control plane.
+//!
+//! The backup process runs their PostgreSQL, so their agents report it as down. This module reads the backup process's
+//! part of a report instead. It is for display and for routing reads; no leadership decision uses it.
+
+use serde::{Deserialize, Serialize};
+
+use super::backup::Coverage;
+use super::observation::Report;
+use super::present::Present;
+use super::state::Phase;
+use super::types::{Lsn, MemberName, Timeline};
+
+/// The backup process reports every second. An older statement means that it hangs or has exited.
+pub(crate) const STALE_MS: u64 = 20_000;
+
+/// The state of a member of a standby cluster whose PostgreSQL runs and answers.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Following {
+    /// The timeline that it follows.
+    pub timeline: Option<Timeline>,
+    /// End of the WAL that it has replayed.
+    pub replayed: Lsn,
+    /// Bytes of WAL that it knows of and has not replayed.
+    pub lag_bytes: u64,
+    /// Age of the last replayed commit, or 0 once it has replayed all available WAL.
+    pub lag_ms: u64,
+    /// Whether it streams from the primary.
+    pub streaming: bool,
+    /// Whether clients can connect at the member's address.
+    pub serves_reads: bool,
+    /// The `pg_hba.conf` rules that it applies to them, for proxies.
+    pub hba: Vec<String>,
+}
+
+impl Following {
+    /// The state in a member's report, unless it is stale. Both times are of the member's own clock.
+    pub fn of(report: &Report) -> Option<&Self> {
+        let coverage = report.backups.as_ref()?;
+        let age_ms = report.about.wall.0.saturating_sub(coverage.looked.0);
+        coverage.following.as_ref().filter(|_| age_ms < STALE_MS)
+    }
+}
+
+/// A standby cluster, as the leader of its control plane sees it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StandbyCluster<'a> {
+    /// The control plane that runs the primary; empty between a demotion and the next promotion.
+    pub source: String,
+    /// The members that replay.
+    pub following: Vec<(&'a MemberName, &'a Following)>,
+    /// Number of registered members.
+    pub members: usize,
+}
+
+impl<'a> StandbyCluster<'a> {
+    /// `None` for any other cluster.
+    pub fn of(present: &Present<'a>) -> Option<Self> {
+        if present.state.phase != Phase::AwaitingMembers {
+            return None;
+        }
+        let source = Coverage::of_members(present.observations)?.follows?;
+        let state =
+            |name: &'a MemberName| Some((name, Following::of(&present.report_of(name)?.report)?));
+        let following = present.state.members.keys().filter_map(state).collect();
+        Some(Self { source, following, members: present.state.members.len() })
+    }
+
+    /// The state of one member, if it replays.
+    pub fn member(&self, name: &MemberName) -> Option<&'a Following> {
+        self.following.iter().find(|(member, _)| *member == name).map(|(_, state)| *state)
+    }
+
+    /// The cluster in one clause.
+    pub fn summary(&self) -> String {
+        let (following, members) = (self.following.len(), self.members);
+        match self.source.as_str() {
+            "" => format!(
+                "standby cluster, waiting for a promotion; {following} of {members} members ready"
+            ),
+            source => {
+                format!("standby cluster of {source}; {following} of {members} members following")
+            }
+        }
+    }
+}
