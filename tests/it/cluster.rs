@@ -32,6 +32,7 @@ mod logs;
 mod manual;
 mod marathon;
 mod members;
+mod minio;
 mod modes;
 mod nodes;
 mod operators;

@@ -73,6 +73,10 @@ async fn tidy(
             }
             Err(error) => warn!(%error, "old backups do not expire"),
         }
+        match place.sites.sweep().await {
+            0 => {}
+            swept => info!(swept, "removed leftovers of interrupted writes, and empty folders"),
+        }
         // A failure raises an alarm, which should not outlast its cause by hours.
         sleep(if done.is_ok() { TIDY } else { FIRST }).await;
     }

@@ -122,7 +122,21 @@ pub(super) async fn expire(
         "Remove backup {backup}? Times that no older backup leads to can no longer be restored."
     ))?;
     manual::expire(&place, backup).await.map_err(failed)?;
+    check_deleted(&place)?;
     report(format, backup, "expired", "is removed; its space is freed within two days")
+}
+
+/// Fails if a repository has kept what the command deleted, so that the output never claims otherwise.
+fn check_deleted(place: &Place) -> Result<(), Failure> {
+    let keeping = place.sites.undeletable();
+    if keeping.is_empty() {
+        return Ok(());
+    }
+    Err(failed(quorate_backup::Error::Refused(format!(
+        "the expiry is recorded, but the objects remain in {}: deletion is not allowed there. Run the command with a \
+         configuration file that has credentials that may delete, and no `append_only`",
+        keeping.join(" and ")
+    ))))
 }
 
 #[derive(Debug, Serialize)]
@@ -134,6 +148,8 @@ struct Applied {
 async fn apply(place: &Place, known: &Known, format: Format) -> Result<(), Failure> {
     let rules = rules(place, known).await?;
     let done = retention::tidy(&place.sites, &place.seal, &rules, now()).await.map_err(failed)?;
+    check_deleted(place)?;
+    place.sites.sweep().await;
     let (removed, marked) = (done.removed, done.marks.len().saturating_sub(done.removed));
     output::value(format, &Applied { removed_objects: removed, marked_objects: marked }, || {
         format!("removed {removed} objects; {marked} more are removed a day after they expired\n")

@@ -79,15 +79,20 @@ impl Server {
     }
 }
 
-/// All that sites do, at one store.
+/// Runs every operation against one store.
 async fn use_store(place: Place) {
-    let sites = open(&[place], 1).below("main/7");
+    assert!(exercise(open(&[place], 1)).await, "an existing object was overwritten");
+}
+
+/// Returns false if the store ignores conditional writes. That is tolerable, because no name is used twice.
+async fn exercise(sites: Sites) -> bool {
+    let sites = sites.below("main/7");
     for name in ["wal/1", "wal/2", "wal/3", "pack/1", "wal/4/x"] {
         sites.create(name, Bytes::from(name)).await.unwrap();
     }
     sites.create("wal/1", Bytes::from_static(b"wal/1")).await.unwrap();
-    let taken = sites.create("wal/1", one()).await.unwrap_err();
-    assert!(matches!(taken, Error::Taken { .. }), "{taken}");
+    let taken = sites.create("wal/1", one()).await;
+    assert!(matches!(taken, Ok(()) | Err(Error::Taken { .. })), "{taken:?}");
     assert_eq!(sites.read("wal/2").await.unwrap().unwrap(), "wal/2");
     assert_eq!(sites.read("wal/9").await.unwrap(), None);
     assert_eq!(sites.read_range("wal/2", 1..3).await.unwrap().unwrap(), "al");
@@ -108,6 +113,7 @@ async fn use_store(place: Place) {
     assert_eq!(sites.folders("").await.unwrap(), ["pack", "wal"]);
     sites.remove(&["wal/1".to_owned(), "wal/9".to_owned(), "wal/2".to_owned()]).await.unwrap();
     assert_eq!(names("").await, ["wal/3", "wal/4/x"]);
+    taken.is_err()
 }
 
 #[tokio::test]
@@ -155,7 +161,9 @@ async fn azurite_does_all() {
 #[ignore = "needs a store: BACKUP_SITE has its settings, as JSON"]
 async fn a_store_of_yours_does_all() {
     let site = std::env::var("BACKUP_SITE").expect("BACKUP_SITE is set");
-    use_store(serde_json::from_str(&site).unwrap()).await;
+    if !exercise(Sites::open(&[serde_json::from_str(&site).unwrap()], 1).unwrap()).await {
+        eprintln!("this store ignores conditional writes");
+    }
 }
 
 #[tokio::test]
