@@ -307,7 +307,8 @@ impl Store {
     }
 }
 
-async fn blocking<T: Send + 'static>(
+/// Runs file operations on a blocking thread.
+pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> object_store::Result<T> {
     tokio::task::spawn_blocking(work).await?.map_err(|error| match error.kind() {

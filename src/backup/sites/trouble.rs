@@ -168,6 +168,9 @@ fn answered(text: &str) -> Trouble {
         "BlobAlreadyExists" | "PreconditionFailed" | "ConditionNotMet" => {
             Trouble::new(Cause::Exists, "it is there")
         }
+        "NotImplemented" if message.contains("encryption") => lasting(
+            "the store does not offer this encryption: correct or remove `server_side_encryption` and `kms_key_id`",
+        ),
         "NotImplemented" => Trouble::new(Cause::Unsupported, format!("{status}: {message}"))
             .with(Refusal::BadRequest),
         "InvalidObjectState" | "BlobArchived" | "BlobBeingRehydrated" => lasting(
@@ -272,6 +275,11 @@ mod tests {
                 "403 Forbidden",
                 "<Code>RequestTimeTooSkewed</Code><ServerTime>2026-12-24T04:00:00Z</ServerTime>",
                 "there it is 2026-12-24T04:00:00Z",
+            ),
+            (
+                "501 Not Implemented",
+                "<Code>NotImplemented</Code><Message>Server side encryption specified</Message>",
+                "`server_side_encryption`",
             ),
             ("400 Bad Request", "<Code>ExpiredToken</Code>", "`secret_file`"),
             ("403 Forbidden", "<Code>SignatureDoesNotMatch</Code>", "not the one of `account`"),

@@ -3,15 +3,18 @@
 //! The check uses the first real object that a process writes. It therefore needs no permission to delete and leaves
 //! nothing behind. Until it passes, every write to the repository is checked and fails.
 
+use std::fs::File;
+use std::io::{self, Read as _};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use object_store::path::Path as Name;
+use object_store::{GetOptions, GetResultPayload};
 
 use super::requests::RequestKind;
-use super::{ANSWER, Site, WHOLE, lock, within};
-use crate::sites::store::Store;
+use super::{ANSWER, Site, WHOLE, limit, lock, within};
+use crate::sites::store::{Store, blocking};
 use crate::sites::trouble::{Cause, Trouble};
 
 /// Smallest object with a range that touches neither of its ends.
@@ -87,14 +90,13 @@ impl Site {
         name: &str,
         content: &Bytes,
     ) -> Result<Option<&'static str>, Trouble> {
-        match self.get(name, None).await? {
-            None => {
+        match self.has_content(name, content).await {
+            Ok(true) => {}
+            Ok(false) => return Ok(Some("the store returned different content than was written")),
+            Err(trouble) if trouble.cause == Cause::Missing => {
                 return Ok(Some("the store accepted an object and then reported it as missing"));
             }
-            Some(found) if found != content => {
-                return Ok(Some("the store returned different content than was written"));
-            }
-            Some(_) => {}
+            Err(trouble) => return Err(trouble),
         }
         if content.len() >= RANGE_OBJECT_MIN {
             let start = content.len() / 2;
@@ -111,6 +113,28 @@ impl Site {
             }
             Some(_) => None,
         })
+    }
+
+    /// Compares while reading, so that large objects are not in memory twice.
+    async fn has_content(&self, name: &str, content: &Bytes) -> Result<bool, Trouble> {
+        let compare = |store: Arc<Store>| async move {
+            store.count(RequestKind::Get, 1);
+            let found = store.objects.get_opts(&Name::from(name), GetOptions::new()).await?;
+            let mut rest = content.clone();
+            match found.payload {
+                GetResultPayload::File(file, _) => blocking(move || file_equals(file, &rest)).await,
+                GetResultPayload::Stream(mut chunks) => {
+                    while let Some(chunk) = chunks.next().await.transpose()? {
+                        if !rest.starts_with(&chunk) {
+                            return Ok(false);
+                        }
+                        rest = rest.slice(chunk.len()..);
+                    }
+                    Ok(rest.is_empty())
+                }
+            }
+        };
+        self.ask(limit(content.len() as u64), compare).await
     }
 
     /// Lists from just before `name`, which takes one request however many objects there are.
@@ -132,5 +156,16 @@ impl Site {
             Ok(None)
         };
         self.ask(WHOLE, list).await
+    }
+}
+
+fn file_equals(mut file: File, mut expected: &[u8]) -> io::Result<bool> {
+    let mut buffer = vec![0; 64 << 10];
+    loop {
+        let length = file.read(&mut buffer)?;
+        match expected.strip_prefix(&buffer[..length]) {
+            Some(rest) if length > 0 => expected = rest,
+            rest => return Ok(rest.is_some_and(<[u8]>::is_empty)),
+        }
     }
 }
