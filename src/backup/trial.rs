@@ -26,7 +26,7 @@ use crate::{Error, Seal, Sites};
 /// Where they are.
 const FOLDER: &str = "trial";
 /// Check reports share the folder, so that one listing finds both. They sort after all test restores.
-const CHECK_PREFIX: &str = "trial/check-";
+pub(crate) const CHECK_PREFIX: &str = "trial/check-";
 /// Upper bound for a record. A check report lists all lost objects.
 const BYTES_MAX: usize = 64 << 20;
 /// So many are kept, and the last good one: the last ones decide, and the others are for people.

@@ -62,7 +62,7 @@ impl Wal {
             return Err(missing(range, &ranges));
         };
         let end = cut.map_or(covering.to, |cut| cut.min(covering.to));
-        let ancestors = log::ancestry(&place.sites, timeline).await?.entries;
+        let ancestors = log::usable_ancestry(&place.sites, &place.seal, timeline).await?.entries;
         let timelines = ancestors.iter().map(|entry| entry.timeline).chain([timeline]);
         let histories = timelines.map(|timeline| format!("{:08X}.history", timeline.0)).collect();
         let spool = tempfile::Builder::new().prefix("quorate-export-").tempdir()?;

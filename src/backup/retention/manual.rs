@@ -4,6 +4,7 @@ use super::holds::{Hold, Holds};
 use crate::base::{self, Backups};
 use crate::keep::Place;
 use crate::restore::windows;
+use crate::trial::Verification;
 use crate::{Error, Seal, Sites};
 
 /// Why a backup is left as it is.
@@ -87,7 +88,10 @@ pub async fn may_expire(place: &Place, backup: &str) -> Result<(), Refusal> {
     rest.retain(|other| other.id != backup && other.is_good());
     rest.retain(|other| !expired.contains(&other.id) && !doubted.contains(&other.id));
     let wal = place.reaches(None).await?;
-    let has_another = windows(&rest, &wal).any(|(_, range)| !range.is_cut);
+    let checked = Verification::read(sites, seal).await?;
+    let has_another = wal.iter().filter(|range| !range.is_cut).any(|range| {
+        windows(&checked.usable(&rest, range), std::slice::from_ref(range)).next().is_some()
+    });
     if has_another { Ok(()) } else { Err(Refusal::Last(backup.to_owned())) }
 }
 
@@ -165,6 +169,19 @@ mod tests {
         assert_eq!(left(&place, 30).await, [&*ids[2]]);
         left(&place, 40).await;
         assert_eq!(sites.list("hold", "").await.unwrap(), []);
+    }
+
+    #[tokio::test]
+    async fn a_backup_with_lost_data_replaces_no_intact_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let (place, ids) = three_days(dir.path()).await;
+        let broken_backups = [ids[1].clone(), ids[2].clone()].into();
+        let report = crate::check::Report { broken_backups, ..Default::default() };
+        let name = format!("{}1", crate::trial::CHECK_PREFIX);
+        let sealed = place.seal.close(&name, &serde_json::to_vec(&report).unwrap());
+        place.sites.create(&name, sealed.into()).await.unwrap();
+        assert!(matches!(expire(&place, &ids[0]).await, Err(Refusal::Last(_))));
+        assert_eq!(left(&place, 10).await, [&*ids[0]]);
     }
 
     #[tokio::test]

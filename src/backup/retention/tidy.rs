@@ -67,7 +67,14 @@ pub async fn evaluate(
              `hactl backup check`, or remove it with `hactl backup expire`"
         )));
     }
-    let backups: Vec<_> = found.readable.iter().map(Backup::from).collect();
+    let trial::Verification { trials, check, .. } = trial::Verification::read(sites, seal).await?;
+    // A backup that has lost data must not take the place of an intact one.
+    let broken = check.map(|check| check.broken_backups).unwrap_or_default();
+    let backup = |summary: &Summary| Backup {
+        good: summary.is_good() && !broken.contains(&summary.id),
+        ..summary.into()
+    };
+    let backups: Vec<_> = found.readable.iter().map(backup).collect();
 
     let names: BTreeSet<_> = backups.iter().map(name).collect();
     if let Some(lost) = all.into_iter().find(|object| !names.contains(&object.name)) {
@@ -80,7 +87,7 @@ pub async fn evaluate(
         lineage.insert(timeline, ancestors.map(|entry| (entry.timeline, entry.end)).collect());
     }
     let holds = Holds::read(sites, seal).await?;
-    let trials = trial::read(sites, seal).await?;
+
     let mut rules = rules.clone();
     rules.pinned.extend(holds.with(Hold::Keep));
     rules.verified = trial::judge(&trials, None, None).verified.map(|(backup, _)| backup);

@@ -7,16 +7,18 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use clap::Args;
-use quorate_backup::base::{Backups, Summary};
+use quorate_backup::base::Summary;
 use quorate_backup::export::{self, Wal, WalRange};
-use quorate_backup::keep::Place;
+use quorate_backup::keep::{Catalog, Unreachable};
+use quorate_backup::log::usable_ancestry;
+use quorate_backup::restore::Target;
 use serde::Serialize;
 
 use super::retention::System;
 use super::{Known, failed, files, watched};
 use crate::cli::failure::Failure;
 use crate::cli::output::{self, Format};
-use crate::cli::restore::reach;
+
 use crate::domain::types::{Lsn, Timeline};
 
 const BUFFER_BYTES: usize = 1 << 20;
@@ -71,14 +73,13 @@ struct ExportedWal<'a> {
     to: Lsn,
 }
 
-async fn choose(place: &Place, name: Option<&str>) -> Result<Summary, Failure> {
-    let mut all = Backups::read(&place.sites, &place.seal).await.map_err(failed)?.readable;
-    all.retain(|backup| name.is_none_or(|name| name == backup.id));
-    let doubted = place.doubted().await;
-    let best = all.into_iter().max_by_key(|b| (b.is_good(), !doubted.contains(&b.id), b.ended));
-    best.ok_or_else(|| {
-        let text = format!("there is no readable backup {}", name.unwrap_or("yet"));
-        Failure::refused(text, "see `hactl backup list`")
+/// The named backup, or the one that a restore to the end of the WAL would start from.
+fn choose(catalog: &Catalog, name: Option<&str>) -> Result<Summary, Failure> {
+    let Some(name) = name else {
+        return Ok(catalog.plan(&Target::Latest, None).map_err(failed)?.backup);
+    };
+    catalog.backups.readable.iter().find(|backup| backup.id == name).cloned().ok_or_else(|| {
+        Failure::refused(format!("there is no readable backup {name}"), "see `hactl backup list`")
     })
 }
 
@@ -96,8 +97,8 @@ pub(super) async fn backup(
         let text = format!("{} exists", args.tar.display());
         return Err(Failure::refused(text, "name a new file, or - for standard output"));
     }
-    let place = args.system.open(known, cluster).await?;
-    let backup = choose(&place, args.backup.as_deref()).await?;
+    let (cluster, place) = args.system.open(known, cluster).await?;
+    let backup = choose(&known.catalog(&place, &cluster, None).await?, args.backup.as_deref())?;
     if let Some(damage) = backup.damage() {
         output::note(&damage)?;
     }
@@ -125,17 +126,24 @@ pub(super) async fn wal(
     cluster: Option<&str>,
     format: Format,
 ) -> Result<(), Failure> {
-    let place = args.system.open(known, cluster).await?;
-    let backup = choose(&place, args.backup.as_deref()).await?;
+    let (cluster, place) = args.system.open(known, cluster).await?;
+    let catalog = known.catalog(&place, &cluster, args.timeline.map(Timeline)).await?;
+    let backup = choose(&catalog, args.backup.as_deref())?;
     let from = args.from.unwrap_or(backup.start);
     if let Some(to) = args.to.filter(|to| *to <= from) {
         return Err(Failure::Usage(format!("--to {to}: give a position after the start, {from}")));
     }
-    let timeline = match args.timeline {
-        Some(timeline) => Timeline(timeline),
-        None => reach(&place).await?.timeline(),
-    };
-    let ancestry = quorate_backup::log::ancestry(&place.sites, timeline).await.map_err(failed)?;
+    let timeline = catalog.followed().ok_or_else(|| failed(Unreachable::NoWal))?;
+    if let Some((_, end)) = catalog.missing_tail().filter(|(of, _)| *of >= timeline)
+        && args.to.is_none()
+        && args.timeline.is_none()
+    {
+        return Err(Failure::refused(
+            format!("WAL was archived up to {end}, and its end is missing or damaged"),
+            "name the end with --to; `hactl backup check` says what is lost",
+        ));
+    }
+    let ancestry = usable_ancestry(&place.sites, &place.seal, timeline).await.map_err(failed)?;
     if args.from.is_none()
         && ancestry.common(backup.stop_timeline, Lsn(0)) < backup.stop
         && backup.stop_timeline != timeline

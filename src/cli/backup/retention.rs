@@ -23,19 +23,20 @@ pub(super) struct System {
 }
 
 impl System {
-    /// Opens the cluster's backups in the repositories that answer.
+    /// Opens the cluster's backups in the repositories that answer, and returns its name too.
     pub(super) async fn open(
         &self,
         known: &Known,
         cluster: Option<&str>,
-    ) -> Result<Place, Failure> {
+    ) -> Result<(String, Place), Failure> {
         let (cluster, system) = wanted(known, cluster, self.system.as_deref()).await?;
-        known.open(&cluster, &system).await
+        let place = known.open(&cluster, &system).await?;
+        Ok((cluster, place))
     }
 
     /// Opens them in all repositories: one that is left out could hold a newer decision.
     async fn open_all(&self, known: &Known, cluster: Option<&str>) -> Result<Place, Failure> {
-        let place = self.open(known, cluster).await?;
+        let (_, place) = self.open(known, cluster).await?;
         if place.sites.health().len() < known.backup.sites.len() {
             return Err(Failure::refused(
                 "retention needs every repository, and one is left out or does not answer",
