@@ -89,7 +89,12 @@ fn has_more(order: &Order<'_>, segment: Segment, fetched: &Path) -> io::Result<b
     let path = order.data.join("pg_wal").join(segment.file_name(order.segment_bytes));
     let own =
         order.user.act(|| File::options().read(true).custom_flags(libc::O_NONBLOCK).open(path))?;
-    extends(own?, File::open(fetched)?)
+    extends(own?, open_fetched(fetched)?)
+}
+
+/// Opens a fetched file with our rights. Its directory belongs to PostgreSQL's user, who could replace it with a link.
+fn open_fetched(path: &Path) -> io::Result<File> {
+    File::options().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path)
 }
 
 /// Whether `own` equals `fetched` up to the zeros at the end of that, and has more WAL there.
@@ -166,7 +171,7 @@ pub(super) async fn serve(
                 }
                 let is_stale =
                     segment.is_some_and(|segment| has_more(order, segment, &path).unwrap_or(false));
-                let file = tokio::fs::File::open(&path).await?;
+                let file = tokio::fs::File::from_std(open_fetched(&path)?);
                 let head = format!("+{}\n", file.metadata().await?.len());
                 let _ = tokio::fs::remove_file(&path).await;
                 if is_stale {

@@ -16,7 +16,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use quorate_backup::keep::Place;
 use quorate_backup::log::{self, DamageStop, Gatherer};
-use quorate_backup::restore::{Recovery, Target, Then, running};
+use quorate_backup::restore::{Recovery, Target, Then, running, server_in};
 use tokio::net::UnixListener;
 use tokio::sync::Notify;
 use tokio::time::sleep;
@@ -395,6 +395,10 @@ async fn replay_once<'a, T>(
     let follows = matches!(how, How::Follows(_));
     let _held = spool::hold(order.user, &spool).await.map_err(at(&spool))?;
     let left = spool::left_by_server(order.user, order.data).map_err(at(order.data))?;
+    if follows && server_in(order.data).is_some() {
+        // The agent has started it since, and owns its files.
+        return Err(at(order.data)(io::Error::other("a server is running in this directory")));
+    }
     standalone::detach(order.data, order.user, None)?;
     limits.include_settings(&standalone::settings_of(order.data, order.user)?);
     let (listener, conf) = prepare(order, &spool, follows)?;
@@ -466,9 +470,12 @@ async fn replay_once<'a, T>(
     };
     let (why, log) = match (done, ended) {
         (Ok(looked), _) => {
-            let mut required = limits.parameters();
-            required.retain(|(name, _)| *name != "max_worker_processes");
-            standalone::finish(order.data, order.user, &required)?;
+            // The agent may take over a follower's directory as soon as its server has stopped.
+            if !follows {
+                let mut required = limits.parameters();
+                required.retain(|(name, _)| *name != "max_worker_processes");
+                standalone::finish(order.data, order.user, &required)?;
+            }
             beside::remove(order.user, &spool).map_err(at(&spool))?;
             return Ok(looked);
         }
