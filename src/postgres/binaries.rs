@@ -226,7 +226,9 @@ fn package(major: Option<u32>) -> String {
 /// The major version that made a data directory; `None` where there is no data, or it is not known.
 /// Distributions install versions side by side, and only this one starts from it.
 pub fn major_of(pgdata: &Path) -> Option<u32> {
-    std::fs::read_to_string(pgdata.join("PG_VERSION")).ok()?.trim().parse().ok()
+    // PostgreSQL's user controls the path, and could make it a FIFO or a device.
+    let content = super::files::read_if_exists(&pgdata.join("PG_VERSION")).ok()??;
+    str::from_utf8(&content).ok()?.trim().parse().ok()
 }
 
 /// Where to look, best first.

@@ -1,15 +1,19 @@
 //! The checks before a write: the location holds the known repository, the cluster owns it, and it has all keys.
 //!
-//! A directory is checked before every write, since its file system can be mounted or unmounted at any time. A bucket charges
-//! for requests, so its check holds for a few seconds.
+//! A bucket charges for requests, so a check holds for a few seconds. A directory's file system can be mounted or unmounted at
+//! any time, so its check also ends as soon as its `id` or the names of its keys change.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use tokio::time::Instant;
+use quorate_config::place::Kind;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, timeout};
 use tracing::info;
 
 use super::{Claim, Id, NAME, Owner, foreign};
@@ -19,15 +23,42 @@ use crate::sites::site::Site;
 use crate::sites::trouble::{Cause, Trouble};
 use crate::{Error, Keys, Sites};
 
-/// How long the check of a bucket holds.
-const BUCKET_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// How long a check holds.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// How long a directory may take to yield its fingerprint. After that the full check reports the failure.
+const FINGERPRINT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The content of `id` and the names under `key/`, read directly from a directory. Empty for a bucket.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+struct Fingerprint {
+    id: Vec<u8>,
+    keys: BTreeSet<(OsString, OsString)>,
+}
+
+impl Fingerprint {
+    fn read(prefix: &Path) -> Option<Self> {
+        let entries = |dir: PathBuf| std::fs::read_dir(dir).into_iter().flatten().flatten();
+        let keys = entries(prefix.join(crate::keys::FOLDER)).flat_map(|key| {
+            entries(key.path()).map(move |object| (key.file_name(), object.file_name()))
+        });
+        Some(Self { id: std::fs::read(prefix.join(NAME)).ok()?, keys: keys.collect() })
+    }
+}
+
+/// A check that a repository has passed.
+#[derive(Debug)]
+struct Pass {
+    at: Instant,
+    key_count: usize,
+    /// As it was before the check.
+    fingerprint: Option<Fingerprint>,
+}
 
 /// The results of the checks, by location.
 #[derive(Debug, Default)]
 pub(super) struct Admissions {
     pub known: Identities,
-    /// When a repository last passed, and how many keys there were.
-    passed: BTreeMap<String, (Instant, usize)>,
+    passed: BTreeMap<String, Pass>,
     /// When a location was last found not to hold the known repository, and why.
     rejected: BTreeMap<String, (Instant, String)>,
     /// The location of each admitted repository, by its ID.
@@ -57,9 +88,11 @@ pub(super) fn location(site: &Site) -> String {
     }
 }
 
-fn check_interval(site: &Site) -> Duration {
-    let is_bucket = site.address().contains("://") && !site.address().starts_with("file://");
-    if is_bucket { BUCKET_CHECK_INTERVAL } else { Duration::ZERO }
+fn directory(site: &Site) -> Option<PathBuf> {
+    match site.place().target().ok()?.kind {
+        Kind::Directory(path) => Some(path),
+        _ => None,
+    }
 }
 
 impl Claim {
@@ -114,7 +147,7 @@ impl Claim {
     }
 
     /// Records that a repository has passed, unless another address has led to it before.
-    fn pass(&self, site: &Site, id: &Id, key_count: usize) -> Result<(), Trouble> {
+    fn pass(&self, site: &Site, id: &Id, pass: Pass) -> Result<(), Trouble> {
         let (mut admissions, here) = (self.admissions(), location(site));
         let first = admissions.locations.entry(id.site.clone()).or_insert_with(|| here.clone());
         if *first != here {
@@ -135,11 +168,16 @@ impl Claim {
         if is_replaced || was_rejected {
             site.doubt();
         }
-        admissions.passed.insert(here, (Instant::now(), key_count));
+        admissions.passed.insert(here, pass);
         Ok(())
     }
 
-    async fn admit(&self, site: &Site, owner: &Owner) -> Result<(), Trouble> {
+    async fn admit(
+        &self,
+        site: &Site,
+        owner: &Owner,
+        fingerprint: Option<Fingerprint>,
+    ) -> Result<(), Trouble> {
         let (name, keys) = (self.full(NAME), self.keys.as_ref());
         let mut text = site.get(&name, None).await?;
         self.check_identity(site, text.as_deref())?;
@@ -171,19 +209,35 @@ impl Claim {
         }
         let key_count = keys.map_or(0, Keys::count);
         self.store_keys(site, &listed).await?;
-        self.pass(site, &id, key_count)
+        self.pass(site, &id, Pass { at: Instant::now(), key_count, fingerprint })
     }
 
-    /// The result of a check that still holds.
-    fn recent_result(&self, site: &Site) -> Option<Result<(), Trouble>> {
+    /// `None` for a directory whose `id` cannot be read.
+    async fn fingerprint(&self, site: &Site) -> Option<Fingerprint> {
+        let Some(path) = directory(site) else { return Some(Fingerprint::default()) };
+        let prefix = path.join(&self.base);
+        timeout(FINGERPRINT_TIMEOUT, spawn_blocking(move || Fingerprint::read(&prefix)))
+            .await
+            .ok()?
+            .ok()?
+    }
+
+    /// The result of an earlier check, if nothing is known to have changed and a pass is younger than `max_age`.
+    fn recent_result(
+        &self,
+        site: &Site,
+        now: Option<&Fingerprint>,
+        max_age: Duration,
+    ) -> Option<Result<(), Trouble>> {
         let key_count = self.keys.as_ref().map_or(0, Keys::count);
         let (admissions, here) = (self.admissions(), location(site));
-        let holds = |at: &Instant| at.elapsed() < check_interval(site);
         if let Some((at, why)) = admissions.rejected.get(&here) {
-            return holds(at).then(|| Err(Trouble::new(Cause::Lasting, why.clone())));
+            let holds = at.elapsed() < CHECK_INTERVAL && directory(site).is_none();
+            return holds.then(|| Err(Trouble::new(Cause::Lasting, why.clone())));
         }
-        let (at, count) = admissions.passed.get(&here)?;
-        (holds(at) && *count == key_count).then_some(Ok(()))
+        let pass = admissions.passed.get(&here)?;
+        let is_unchanged = pass.key_count == key_count && pass.fingerprint.as_ref() == Some(now?);
+        (is_unchanged && pass.at.elapsed() < max_age).then_some(Ok(()))
     }
 
     /// Loads the keys of a repository, unless it is not the known one.
@@ -210,13 +264,18 @@ impl Claim {
 impl Sites {
     /// Checks a repository before a write to it.
     pub(in crate::sites) async fn admit(&self, at: usize) -> Result<(), Trouble> {
+        self.admit_within(at, CHECK_INTERVAL).await
+    }
+
+    async fn admit_within(&self, at: usize, max_age: Duration) -> Result<(), Trouble> {
         let site = &self.sites[at];
         let Some(claim) = &self.claim else { return Ok(()) };
         let Some(owner) = &claim.owner else { return Ok(()) };
-        match claim.recent_result(site) {
+        let fingerprint = claim.fingerprint(site).await;
+        match claim.recent_result(site, fingerprint.as_ref(), max_age) {
             Some(result) => result,
             // Boxed, since the future of every write would otherwise grow by its size.
-            None => Box::pin(claim.admit(site, owner)).await,
+            None => Box::pin(claim.admit(site, owner, fingerprint)).await,
         }
     }
 
@@ -277,7 +336,8 @@ impl Sites {
 
     /// The longest time for which a writer relies on a check of these repositories.
     pub fn check_interval(&self) -> Duration {
-        self.sites.iter().map(check_interval).max().unwrap_or_default()
+        let has_bucket = self.sites.iter().any(|site| directory(site).is_none());
+        if has_bucket { CHECK_INTERVAL } else { Duration::ZERO }
     }
 
     /// Checks the repositories: all of them, or only directories and rejected locations. Returns the first failure if too few
@@ -288,11 +348,14 @@ impl Sites {
     pub(crate) async fn recheck(&self, all: bool) -> Result<Option<Error>, Error> {
         let check = |at: usize| async move {
             let site = &self.sites[at];
-            let is_due = all || check_interval(site).is_zero() || self.rejected(site).is_some();
-            match is_due {
+            let is_polled = directory(site).is_some() || self.rejected(site).is_some();
+            match (all, is_polled) {
                 _ if site.rests() => Err(Self::silent(site)),
-                true => self.admit(at).await,
-                false => Ok(()),
+                // A request is also what finds out that a failed repository works again.
+                (true, _) if site.why().is_some() => self.admit_within(at, Duration::ZERO).await,
+                (true, _) => self.admit(at).await,
+                (false, true) => self.admit_within(at, Duration::MAX).await,
+                (false, false) => Ok(()),
             }
         };
         let answers = self.each(self.needed, (0..self.sites.len()).map(check).collect()).await;
@@ -316,13 +379,13 @@ impl Sites {
         }
     }
 
-    /// Makes the check of the next write to a bucket now, so that the object is encrypted with the newest key. The write
+    /// Makes the check of the next write now, so that the object is encrypted with the newest key. The write
     /// reports any failure.
     pub(crate) async fn prepare_write(&self) {
         let check = |at: usize| async move {
             let site = &self.sites[at];
-            // Directories are polled, and a failing bucket must not delay the write twice.
-            match check_interval(site).is_zero() || site.why().is_some() || site.is_late() {
+            // A failing repository must not delay the write twice.
+            match site.why().is_some() || site.is_late() {
                 true => Ok(()),
                 false => self.admit(at).await,
             }
