@@ -137,7 +137,16 @@ impl Keys {
         let own: Vec<_> = self.seal.keys().iter().map(number).collect();
         let state = self.state();
         let listed: BTreeSet<_> = state.listed.iter().filter_map(|n| Some(parse(n)?.0)).collect();
-        if listed.is_empty() || own.iter().any(|key| listed.contains(key.as_str())) {
+        let is_own = |key: &Key| {
+            // The tag holds even if somebody has removed the key's objects to turn signatures off.
+            listed.contains(number(key).as_str()) || material::is_of_cluster(key, sites.prefix())
+        };
+        if listed.is_empty() {
+            return Ok(());
+        }
+        if own.iter().any(|key| listed.contains(key.as_str())) {
+            // One printed file has the keys of all clusters.
+            self.seal.demote(|key| !is_own(key));
             return Ok(());
         }
         Err(Error::Refused(format!(
@@ -204,7 +213,8 @@ impl Keys {
             Some(key) => Err(Error::Refused(format!(
                 "the backups have a newer encryption key ({key}) that is not available here, so nothing written since the \
                  key rotation or the change of the secret can be read. Hint: use the current secret, or the current \
-                 output of `hactl backup key` as --key-file or key_file"
+                 output of `hactl backup key` as --key-file or key_file. If both are lost, restore with an explicit target, \
+                 and give the new cluster another `address`"
             ))),
         }
     }
@@ -354,7 +364,7 @@ impl Keys {
         if !sites.list("backup", "").await?.is_empty() {
             return self.require_any();
         }
-        self.adopt(material::first_key()?, sites).await
+        self.adopt(material::first_key(sites.prefix())?, sites).await
     }
 
     /// Creates the next key. `Sites` stores it before anything that is encrypted with it.
@@ -365,7 +375,13 @@ impl Keys {
                 "only a member of the cluster can rotate its key".to_owned(),
             ));
         };
-        self.adopt(material::next_key(&newest, &secret), sites).await
+        let exhausted =
+            || Error::Refused("the key cannot be rotated more than 65535 times".to_owned());
+        self.adopt(
+            material::next_key(&newest, &secret, sites.prefix()).ok_or_else(exhausted)?,
+            sites,
+        )
+        .await
     }
 
     async fn adopt(&self, key: Key, sites: &Sites) -> Result<(), Error> {

@@ -66,6 +66,8 @@ pub(crate) struct MemberState {
 #[derive(Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 struct Inherited {
+    control_plane: String,
+    cluster: String,
     system: String,
     repositories: Identities,
 }
@@ -76,7 +78,10 @@ fn state_path(member: &Member) -> PathBuf {
 
 fn read_inherited(member: &Member) -> Option<Inherited> {
     let content = files::read(&member.user, &member.data.join(PGDATA_FILE), PGDATA_FILE_BYTES_MAX);
-    serde_json::from_slice(&content.ok()??).ok()
+    let inherited: Inherited = serde_json::from_slice(&content.ok()??).ok()?;
+    // A copy that was adopted as another cluster begins its own repositories.
+    (inherited.control_plane == member.control_plane && inherited.cluster == member.cluster)
+        .then_some(inherited)
 }
 
 /// Versions without a state file leave only this trace of a repository.
@@ -121,8 +126,12 @@ impl MemberState {
         if small_file::read(&path).ok().flatten().is_none_or(|old| old != text) {
             small_file::write(&path, &text, 0o600)?;
         }
-        let inherited =
-            Inherited { system: self.system.clone(), repositories: self.repositories.clone() };
+        let inherited = Inherited {
+            control_plane: member.control_plane.clone(),
+            cluster: member.cluster.clone(),
+            system: self.system.clone(),
+            repositories: self.repositories.clone(),
+        };
         // Without a running server PGDATA may be the empty target of a copy.
         let is_running = member.data.join("postmaster.pid").exists();
         if is_running && read_inherited(member).as_ref() != Some(&inherited) {

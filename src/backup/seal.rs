@@ -28,6 +28,8 @@ pub struct Seal(Arc<Shared>);
 struct Shared {
     /// Newest first. The first one encrypts.
     keys: RwLock<Vec<Entry>>,
+    /// Keys that only decrypt, since they may be of another cluster.
+    spare: Mutex<Vec<Entry>>,
     /// Key numbers that objects named and that are not in `keys`; true once the repository was searched for one.
     unknown: Mutex<BTreeMap<[u8; NUMBER], bool>>,
 }
@@ -105,6 +107,16 @@ impl Seal {
         }
     }
 
+    /// Uses these keys only to decrypt from now on.
+    pub(crate) fn demote(&self, is_demoted: impl Fn(&Key) -> bool) {
+        let mut keys = self.0.keys.write().unwrap_or_else(PoisonError::into_inner);
+        self.spare().extend(keys.extract_if(.., |entry| is_demoted(&entry.key)));
+    }
+
+    fn spare(&self) -> MutexGuard<'_, Vec<Entry>> {
+        self.0.spare.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn entries(&self) -> RwLockReadGuard<'_, Vec<Entry>> {
         self.0.keys.read().unwrap_or_else(PoisonError::into_inner)
     }
@@ -129,7 +141,9 @@ impl Seal {
     }
 
     fn entry(&self, number: [u8; NUMBER]) -> Option<Entry> {
-        let entry = self.entries().iter().find(|entry| entry.number == number).cloned();
+        let find = |entries: &[Entry]| entries.iter().find(|entry| entry.number == number).cloned();
+        let entry = find(&self.entries());
+        let entry = entry.or_else(|| find(&self.spare()));
         if entry.is_none() {
             let mut unknown = self.unknown();
             if unknown.len() >= UNKNOWN_MAX {
@@ -222,7 +236,8 @@ mod tests {
 
     #[test]
     fn the_newest_generation_encrypts_in_every_clone() {
-        let (old, new) = ([7; 32], crate::keys::material::next_key(&[7; 32], b"secret"));
+        let (old, new) =
+            ([7; 32], crate::keys::material::next_key(&[7; 32], b"secret", "").unwrap());
         let seal = Seal::new(&old);
         let (clone, before) = (seal.clone(), seal.close("a", b"before"));
         seal.add(&new);
@@ -237,7 +252,7 @@ mod tests {
     /// Follows docs/backup-format.md, without the code above.
     #[test]
     fn format_2_uses_a_key_derived_for_the_object() {
-        let key = crate::keys::material::next_key(&[7; 32], b"secret");
+        let key = crate::keys::material::next_key(&[7; 32], b"secret", "").unwrap();
         let sealed = Seal::new(&key).close("wal/x", b"plain");
         let decrypt = |key: &[u8]| {
             let cipher = LessSafeKey::new(UnboundKey::new(&AES_256_GCM, key).unwrap());

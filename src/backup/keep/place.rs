@@ -144,7 +144,11 @@ impl RepositoryWatch {
             if keys.has_listed_keys() {
                 keys.require_any()?;
             }
-            if let Some(error) = failure {
+            // With two lost repositories, one has to be accepted first.
+            let is_tolerated = |error: &Error| {
+                matches!((purpose, error), (Purpose::Accept(_), Error::WrongRepository { .. }))
+            };
+            if let Some(error) = failure.filter(|error| !is_tolerated(error)) {
                 return Err(error);
             }
             match purpose {

@@ -5,7 +5,8 @@
 //!
 //! ```text
 //!   0..24   secret
-//!   24..28  generation, big-endian, from 1
+//!   24..26  tag of the cluster
+//!   26..28  generation, big-endian, from 1
 //!   28..32  check value of the bytes before it
 //! ```
 
@@ -18,7 +19,8 @@ use crate::{Error, Seal};
 /// An encryption key.
 pub(crate) type Key = [u8; 32];
 
-const GENERATION_AT: usize = 24;
+const TAG_AT: usize = 24;
+const GENERATION_AT: usize = 26;
 const CHECK_AT: usize = 28;
 
 /// HMAC-SHA256 of a label.
@@ -53,10 +55,20 @@ fn check_value(key: &Key) -> [u8; 4] {
 /// The generation of a key; 0 for format 1.
 pub(crate) fn generation(key: &Key) -> u32 {
     let generation = *key[GENERATION_AT..].first_chunk().expect("it is longer");
-    if key[CHECK_AT..] == check_value(key) { u32::from_be_bytes(generation) } else { 0 }
+    if key[CHECK_AT..] == check_value(key) { u16::from_be_bytes(generation).into() } else { 0 }
 }
 
-fn with_generation(mut key: Key, generation: u32) -> Key {
+fn tag(prefix: &str) -> [u8; 2] {
+    *derived(prefix.as_bytes(), "quorate backup cluster").first_chunk().expect("it is longer")
+}
+
+/// Whether this is a format 2 key that was created for the cluster with this prefix, `CLUSTER/SYSTEM`.
+pub(super) fn is_of_cluster(key: &Key, prefix: &str) -> bool {
+    generation(key) > 0 && key[TAG_AT..GENERATION_AT] == tag(prefix)
+}
+
+fn format_2(mut key: Key, prefix: &str, generation: u16) -> Key {
+    key[TAG_AT..GENERATION_AT].copy_from_slice(&tag(prefix));
     key[GENERATION_AT..CHECK_AT].copy_from_slice(&generation.to_be_bytes());
     let check = check_value(&key);
     key[CHECK_AT..].copy_from_slice(&check);
@@ -64,16 +76,17 @@ fn with_generation(mut key: Key, generation: u32) -> Key {
 }
 
 /// The first key of a new repository.
-pub(super) fn first_key() -> Result<Key, Error> {
+pub(super) fn first_key(prefix: &str) -> Result<Key, Error> {
     let mut key = [0; 32];
     getrandom::fill(&mut key)
         .map_err(|error| Error::Refused(format!("could not generate a key: {error}")))?;
-    Ok(with_generation(key, 1))
+    Ok(format_2(key, prefix, 1))
 }
 
 /// The successor of a key. It takes both that key and the secret, so neither a printed key nor a retired secret yields it.
-/// Members that rotate at the same time, or again after a crash, arrive at the same one.
-pub(crate) fn next_key(newest: &Key, secret: &[u8]) -> Key {
+/// Members that rotate at the same time, or again after a crash, arrive at the same one. `None` after the last
+/// generation.
+pub(crate) fn next_key(newest: &Key, secret: &[u8], prefix: &str) -> Option<Key> {
     let key = derived(secret, [b"quorate backup next key\0", &newest[..]].concat());
-    with_generation(key, generation(newest).saturating_add(1))
+    Some(format_2(key, prefix, u16::try_from(generation(newest) + 1).ok()?))
 }

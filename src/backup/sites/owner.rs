@@ -163,6 +163,11 @@ impl Sites {
         self.claim.as_ref()?.keys.as_ref()
     }
 
+    /// The prefix of all names: `CLUSTER/SYSTEM` for the repositories of one cluster.
+    pub(crate) fn prefix(&self) -> &str {
+        &self.base
+    }
+
     /// The identities of the repositories, as far as they are known.
     pub(crate) fn identities(&self) -> Identities {
         self.claim.as_ref().map(|claim| claim.admissions().known.clone()).unwrap_or_default()

@@ -71,12 +71,13 @@ async fn backups_keep_privileges_apart_and_know_their_repository() {
     assert_eq!(rotated.json().unwrap_or_default()["generation"], 3, "{rotated:?}");
 
     eprintln!("-- the disk is unmounted while the backup process restarts, and comes back");
-    fs::rename(&repository, &disk).unwrap();
-    fs::create_dir(&repository).unwrap();
     let keeper =
         until("the backup process runs", HEAL, || async { cluster.nodes[0].keeper() }).await;
-    // SAFETY: it takes numbers alone.
-    unsafe { libc::kill(keeper.pid(), libc::SIGKILL) };
+    // A rename, unlike an unmount, does not wait for a write that is under way.
+    keeper.freeze().await;
+    fs::rename(&repository, &disk).unwrap();
+    fs::create_dir(&repository).unwrap();
+    keeper.kill().await;
     let conn = cluster.superuser(0).await;
     conn.must("CREATE TABLE later AS SELECT generate_series(1, 100) AS id").await;
     wait_for_status(&cluster, false).await;
@@ -98,7 +99,11 @@ async fn backups_keep_privileges_apart_and_know_their_repository() {
     assert_eq!(fs::read_to_string(into.join("linked.conf")).unwrap(), "for everybody");
 
     eprintln!("-- the disk is replaced by a new one");
+    let keeper =
+        until("the backup process runs", HEAL, || async { cluster.nodes[0].keeper() }).await;
+    keeper.freeze().await;
     fs::rename(repository.join("main"), &disk).unwrap();
+    keeper.thaw();
     wait_for_status(&cluster, false).await;
     let accept = ["backup", "accept-repository", repository.to_str().unwrap(), "--yes"];
     let accepted = on_node(&cluster, &accept).await;

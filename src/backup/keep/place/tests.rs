@@ -461,3 +461,42 @@ async fn forged_control_objects_are_refused_with_or_without_a_signature() {
         assert_wrong(world.try_open(&a).await);
     }
 }
+
+#[tokio::test]
+async fn printed_keys_of_other_clusters_do_not_count_and_removed_ones_still_do() {
+    let world = World::new(1).with_format_1().await;
+    let watch = world.open(&world.node("a")).await;
+    let mut other = world.node("b");
+    other.member.cluster = "other".to_owned();
+    let foreign = export(&world.open(&other).await).await;
+    let printed = format!("{foreign}\n{}", export(&watch).await);
+    let reader = world.reader(Some(&printed), None).await.unwrap();
+    assert_eq!((reader.keys.count(), reader.keys.generation()), (1, 0));
+    log::history(&reader.sites, Timeline(2)).await.unwrap().unwrap();
+
+    watch.rotate_key().await.unwrap();
+    let printed = format!("{foreign}\n{}", export(&watch).await);
+    fs::remove_dir_all(world.object(&format!("key/{}", watch.place().keys.number()))).unwrap();
+    fs::write(world.object("timeline/00000002"), HISTORY.replace("0/3", "0/2")).unwrap();
+    let reader = world.reader(Some(&printed), None).await.unwrap();
+    assert_eq!(reader.keys.count(), 2);
+    log::history(&reader.sites, Timeline(2)).await.unwrap_err();
+}
+
+#[tokio::test]
+async fn a_copy_starts_over_as_another_cluster_and_two_lost_repositories_can_be_accepted() {
+    let world = World::new(2);
+    let (a, joined, mut renamed) = (world.node("a"), world.node("b"), world.node("c"));
+    world.open(&a).await;
+    for copy in [&joined, &renamed] {
+        fs::copy(a.member.data.join(PGDATA_FILE), copy.member.data.join(PGDATA_FILE)).unwrap();
+    }
+    renamed.member.cluster = "other".to_owned();
+    world.open(&renamed).await;
+    (0..2).for_each(|index| fs::remove_dir_all(world.repository(index).join("main")).unwrap());
+    assert_wrong(world.try_open(&joined).await);
+    for index in 0..2 {
+        world.accept(&joined, index).await.unwrap();
+    }
+    assert!(world.open(&a).await.place().sites.health().iter().all(|health| health.why.is_none()));
+}

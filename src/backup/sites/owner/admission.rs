@@ -67,8 +67,8 @@ pub(super) struct Admissions {
     is_replaced: bool,
     /// A check has found another owner, and nobody has acted on it yet.
     has_met_other_owner: bool,
-    /// Objects under `key/` that were verified, by location and name.
-    pub verified: BTreeSet<(String, String)>,
+    /// When each object under `key/` was verified, by location and name.
+    pub verified: BTreeMap<(String, String), Instant>,
     /// Wrappings whose removal was requested. A repository may refuse it, so each is tried once.
     pub removed: BTreeSet<(String, String)>,
 }

@@ -1,5 +1,8 @@
 //! Reads and maintains the objects under `key/`, in each repository separately.
 
+use std::time::Duration;
+
+use tokio::time::Instant;
 use tracing::warn;
 
 use super::Claim;
@@ -10,6 +13,9 @@ use crate::member_state::Identities;
 use crate::sites::site::Site;
 use crate::sites::trouble::{Cause, Trouble};
 use crate::{Error, Keys, Sites};
+
+/// How often a writer reads the stored wrappings. Nothing else would notice their damage: members have the keys in memory.
+const VERIFY_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 
 impl Claim {
     /// Adds the keys of a repository that the secrets unwrap. Returns the names under `key/`.
@@ -55,7 +61,8 @@ impl Claim {
         let entry = |name: &str| (location(site), name.to_owned());
         for name in keys.required_objects() {
             let is_listed = listed.contains(&name);
-            if is_listed && self.admissions().verified.contains(&entry(&name)) {
+            let verified = self.admissions().verified.get(&entry(&name)).copied();
+            if is_listed && verified.is_some_and(|at| at.elapsed() < VERIFY_INTERVAL) {
                 continue;
             }
             let (full, Some(content)) = (self.full(&name), keys.content(&name)) else { continue };
@@ -73,7 +80,7 @@ impl Claim {
                 },
             }
             keys.note_listed(std::slice::from_ref(&name));
-            self.admissions().verified.insert(entry(&name));
+            self.admissions().verified.insert(entry(&name), Instant::now());
         }
         let is_due = |name: &&String| {
             keys.is_obsolete(name) && self.admissions().removed.insert(entry(name))
