@@ -98,7 +98,7 @@ async fn everything_comes_back_after_all_nodes_are_lost() {
     let failed_at = quorate_backup::log::now().0;
     until("a new backup passes its test restore", 3 * HEAL, || async {
         let verified = backup_status(&cluster).await?["verified_unix_ms"].as_u64()?;
-        (verified > failed_at && !has_backup_alarm(&cluster).await?).then_some(())
+        (verified > failed_at && !has_test_restore_alarm(&cluster).await?).then_some(())
     })
     .await;
 
@@ -125,11 +125,12 @@ async fn backup_status(cluster: &Cluster) -> Option<serde_json::Value> {
     Some(status["clusters"][0]["backups"].clone())
 }
 
-async fn has_backup_alarm(cluster: &Cluster) -> Option<bool> {
+/// Whether a failed test restore is reported. The alarm about the damaged backup itself stays until that expires.
+async fn has_test_restore_alarm(cluster: &Cluster) -> Option<bool> {
     let status = cluster.hactl(&["status", "-o", "json"]).await.json()?;
     let members = status["clusters"][0]["members"].as_array()?;
     let mut alarms = members.iter().filter_map(|member| member["alarms"].as_array()).flatten();
-    Some(alarms.any(|alarm| alarm["code"] == "backup"))
+    Some(alarms.any(|alarm| alarm.to_string().contains("the test restore of backup")))
 }
 
 /// Restores into `dir/restored` where no node's files exist. `backup` is the section `[backup]`.
@@ -222,14 +223,16 @@ async fn a_restore_beside_a_member_reaches_every_kind_of_target_and_spares_its_f
     spoil(&dir.path().join("site"));
     let failed = on_primary(cluster, &verify).await;
     assert_eq!(failed.code, 1, "{failed:?}");
-    until("the alarm is raised", HEAL, || async { has_backup_alarm(cluster).await?.then_some(()) })
-        .await;
+    until("the alarm is raised", HEAL, || async {
+        has_test_restore_alarm(cluster).await?.then_some(())
+    })
+    .await;
     take_one(cluster).await;
     let passed = on_primary(cluster, &verify).await;
     assert_eq!(passed.code, 0, "{passed:?}");
     until("the backup is verified", HEAL, || async {
         let is_verified = backup_status(cluster).await?["verified_unix_ms"].is_u64();
-        (is_verified && !has_backup_alarm(cluster).await?).then_some(())
+        (is_verified && !has_test_restore_alarm(cluster).await?).then_some(())
     })
     .await;
 
