@@ -44,6 +44,7 @@ use crate::postgres::binaries::{Binaries, major_of};
 use crate::postgres::controldata::{self, ClusterState, ControlData};
 use crate::postgres::history;
 use crate::postgres::os_user::OsUser;
+use crate::postgres::standalone::{self, Settings};
 
 /// Two promotions at the same time see each other after this time.
 const SETTLE: Duration = Duration::from_secs(2);
@@ -267,6 +268,9 @@ pub(super) async fn promote(mut context: Context, args: &PromoteArgs) -> Result<
         // Found out before the other data centre is deposed.
         newest_backup(&here.place, &sent).await?;
     }
+    if sent.cut().is_some() {
+        output::note(&format!("warning: the WAL after {} is damaged or missing", sent.to))?;
+    }
     let mut configuration = Configuration::load(&mut context, &here, &args.set).await?;
     configuration.submit(&mut context, &cluster, true).await?;
     if let Some(status) = status.clusters.first() {
@@ -300,6 +304,8 @@ pub(super) async fn promote(mut context: Context, args: &PromoteArgs) -> Result<
     if here.leader() != ours {
         let proof = prove(&mut context, &known, &here, &mut configuration, args).await;
         if proof.is_err() {
+            // The follower must not start with a value of --set that was just refused.
+            let _ = standalone::detach(&here.own.data_dir, &here.user, Some(&Settings::default()));
             output::note(
                 "The repositories have not changed their owner, and this member follows again.",
             )?;
@@ -321,7 +327,7 @@ pub(super) async fn promote(mut context: Context, args: &PromoteArgs) -> Result<
         let newest = watched(aligned, context.format, comparing).await?;
         configuration.install(&here)?;
         let program = std::env::current_exe()?;
-        let order = here.order(newest, &program);
+        let order = Order { cut: sent.cut(), ..here.order(newest, &program) };
         let (wal, next) = (here.own.data_dir.join("pg_wal"), Timeline(newest.0 + 1));
         match history::fill_below(&wal, newest, first.max(next), &here.user) {
             // An earlier attempt has used the number: PostgreSQL takes the next one.

@@ -76,7 +76,10 @@ pub(super) async fn run(
     };
     let place = known.open(&cluster, &system).await?;
     let ours = Owner { control_plane: node.control_plane.clone(), ..before.clone() };
-    let has_key = Keys::read(&place.sites, &secrets).await.is_ok();
+    // An earlier secret or an interrupted attempt may open the old keys only.
+    let has_key = Keys::read(&place.sites, &secrets).await.is_ok_and(|own| {
+        own.generation() >= place.keys.generation() && own.require_newest().is_ok()
+    });
     let resumed = Resumed { cluster: cluster.clone(), system, from: before.control_plane.clone() };
     if before == ours && has_key {
         let text = || format!("the backups of cluster {cluster} are this control plane's already");

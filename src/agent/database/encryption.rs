@@ -82,12 +82,13 @@ impl PgDatabase {
     }
 
     /// Whether PostgreSQL was built with TLS. Where that is not so, it does not start with our settings.
-    async fn can_encrypt(&self, pgdata: &Path) -> Result<bool> {
+    async fn can_encrypt(&self) -> Result<bool> {
         let known = lock(&self.memory).encryption.built_in;
         if let Some(known) = known {
             return Ok(known);
         }
-        let asked = tls::is_built_in(&self.binaries, &self.user, pgdata).await;
+        // Not in the data directory: PostgreSQL refuses one that is being restored, and the answer is cached.
+        let asked = tls::is_built_in(&self.binaries, &self.user, Path::new("/")).await;
         let built_in = asked.map_err(error::run)?;
         info!(built_in, "whether PostgreSQL can encrypt");
         lock(&self.memory).encryption.built_in = Some(built_in);
@@ -98,7 +99,7 @@ impl PgDatabase {
         let Some(certificate) = self.settings.keyring.certificate() else { return Ok(None) };
         let pgdata = self.settings.layout.pgdata.clone();
         let files = tls::Files::within(&self.settings.state_dir);
-        if !self.can_encrypt(&pgdata).await? {
+        if !self.can_encrypt().await? {
             return Ok(None);
         }
         let (at, user) = (files.clone(), self.user.clone());

@@ -667,14 +667,11 @@ impl Database for PgDatabase {
     async fn follows(&self) -> Result<Vec<String>> {
         self.read_note().await;
         // The backup process runs the server, with this member's certificate and log directory.
-        let (layout, user) = (self.settings.layout.clone(), self.user.clone());
-        let has_data = move || {
-            let _ = crate::postgres::files::provide_dir(&layout.log_dir, 0o750, &user);
-            layout.pgdata.join("PG_VERSION").exists()
-        };
-        if blocking(has_data).await? {
-            self.prepare_encryption().await;
+        let log_dir = self.settings.layout.log_dir.clone();
+        if !blocking(move || log_dir.is_dir()).await? {
+            self.prepare().await?;
         }
+        self.prepare_encryption().await;
         let memory = lock(&self.memory);
         Ok(memory.archive.backup.as_ref().map(|note| note.problems.clone()).unwrap_or_default())
     }

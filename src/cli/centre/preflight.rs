@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 use super::{Here, LOOK};
 use crate::backups::configuration::{self, Current};
 use crate::backups::promotion::Rehearsal;
-use crate::backups::recover::Watched;
+use crate::backups::recover::{Order, Watched};
 use crate::cli::backup::{failed, watched};
 use crate::cli::clusters::send_adoption;
 use crate::cli::failure::Failure;
@@ -165,7 +165,7 @@ pub(super) async fn rehearse(
     // Data of a later timeline came from a repository that is lost: it has all the WAL there is.
     let timeline = here.control().await?.newest_timeline();
     let end = if timeline > reach.timeline() { Lsn(1) } else { reach.to };
-    let order = here.order(timeline.max(reach.timeline()), &program);
+    let order = Order { cut: reach.cut(), ..here.order(timeline.max(reach.timeline()), &program) };
     let rehearsal =
         Rehearsal { member: here.own, state_dir: &state_dir, spec: &spec, end, required };
     let replay = Watched::default();
