@@ -5,10 +5,12 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use quorate_domain::types::{Lsn, Timeline};
 use quorate_postgres::history::{self, Entry, History};
+use quorate_postgres::os_user::OsUser;
 use quorate_postgres::wal::{self, Segment};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
@@ -45,6 +47,9 @@ fn until(history: &History, end: u64) -> History {
     let entries = history.entries.iter().filter(|e| e.timeline < timeline).cloned().collect();
     History { timeline, entries }
 }
+
+/// Looked up once: every step needs it.
+static USER: LazyLock<OsUser> = LazyLock::new(|| OsUser::current().unwrap());
 
 struct Member {
     wal: PathBuf,
@@ -92,11 +97,7 @@ impl Member {
     /// One turn of its process for backups.
     async fn keep(&mut self) -> Result<(), Error> {
         let (timeline, end) = (self.history.timeline, Lsn(self.end));
-        let source = Source {
-            wal: self.wal.clone(),
-            segment_bytes: SEGMENT,
-            user: quorate_postgres::os_user::OsUser::current().unwrap(),
-        };
+        let source = Source { wal: self.wal.clone(), segment_bytes: SEGMENT, user: USER.clone() };
         let (to, own) = ((&self.sites, &seal()), Some((timeline, end)));
         if !self.leads {
             if let Some(reached) = super::reached(&self.sites).await?
