@@ -56,6 +56,9 @@ pub(crate) fn validate(place: &Place, name: &str, content: &[u8]) -> Result<Vali
             log::open_history(&place.sites, name, content)?;
             Ok(Valid::Other)
         }
+        ("key", _) if place.keys.is_intact(name, content) == Some(false) => {
+            Err(Error::Damaged { name: name.to_owned(), why: "it has changed".to_owned() })
+        }
         (folder, _) if is_sealed(folder) => {
             seal.open(name, content, CONTROL_BYTES_MAX).map(|_| Valid::Other)
         }

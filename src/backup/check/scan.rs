@@ -112,13 +112,15 @@ impl<'a> Scan<'a> {
             let names_cluster = |text: &Bytes| {
                 let owner = serde_json::from_slice::<Owner>(text);
                 owner.is_ok_and(|owner| place.sites.is_prefix_of(&owner))
+                    && place.sites.is_own_identity(index, text)
             };
             match identity {
                 Ok(Some(text)) if names_cluster(&text) => one.is_ours = true,
                 Ok(text) => {
                     let problem = text.map_or(Problem::Missing, |_| Problem::Damaged);
                     let why = "the location may be empty or belong to something else, so nothing \
-                               is written there. Check its address and its mount";
+                               is written there. Check its address and its mount, or run \
+                               `hactl backup accept-repository`";
                     one.record(IDENTITY, CopyState::Bad(problem, why.to_owned()));
                 }
                 Err(error) => one.record(IDENTITY, CopyState::Unknown(error)),
@@ -174,6 +176,7 @@ impl<'a> Scan<'a> {
         }
         let jobs = self.jobs_for_all(histories);
         self.examine_all(jobs, |_| {}).await;
+        self.key_objects().await;
         for folder in SEALED_FOLDERS {
             let listing = self.list(folder).await;
             let names: Vec<_> = listing.keys().cloned().collect();
@@ -189,6 +192,23 @@ impl<'a> Scan<'a> {
                 }
             }
         }
+    }
+
+    /// Checks the key objects that the caller's secrets open. A wrapping that one repository lacks
+    /// may have been removed on purpose, so only those that members maintain are required.
+    async fn key_objects(&mut self) {
+        let (Place { keys, .. }, mut jobs) = (self.place, Vec::new());
+        let maintained = keys.required_objects();
+        for (name, (bytes, listed_by)) in self.list("key").await {
+            let mut required = self.selected();
+            let may_vanish = !maintained.contains(&name);
+            required.retain(|index| !may_vanish || listed_by.contains(index));
+            // An empty copy is recognized as damaged only if these keys can tell.
+            if keys.is_intact(&name, &[]) == Some(false) {
+                jobs.push(Job { name, bytes, required, may_vanish });
+            }
+        }
+        self.examine_all(jobs, |_| {}).await;
     }
 
     /// The repositories to read that have not failed.

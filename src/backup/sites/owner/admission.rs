@@ -456,4 +456,9 @@ impl Sites {
         };
         accept.await.map_err(|trouble| Self::failed(site, &trouble))
     }
+
+    /// Whether `text` is an authentic `id`, and that of the repository known at this location.
+    pub(crate) fn is_own_identity(&self, at: usize, text: &[u8]) -> bool {
+        self.claim.as_ref().is_none_or(|claim| claim.check_id(&self.sites[at], Some(text)).is_ok())
+    }
 }

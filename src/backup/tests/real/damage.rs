@@ -449,7 +449,13 @@ impl Fixture {
             );
             is_all_reached &= is_reached;
         }
-        // Members maintain keys and identities, and expired objects are not repaired.
+        if object == "id" {
+            let report =
+                check::check(&place, &options(&place), &Progress::default()).await.unwrap();
+            let is_named = |index: &usize| report.repositories[*index].findings[0].object == "id";
+            assert!(!report.is_healthy() && repositories.iter().all(is_named), "{report:?}");
+        }
+        // Members and the operator repair keys and identities. Expired objects are not repaired.
         if object == "id" || object.starts_with("key/") || self.expired.contains(object) {
             return;
         }
