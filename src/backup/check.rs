@@ -79,6 +79,7 @@ pub async fn check(place: &Place, options: &Options, progress: &Progress) -> Res
     let retained = Retained::read(&available.sites, &place.seal).await?;
     let mut scan = Scan::begin(place, options, &retained, progress).await?;
     scan.run().await;
+    place.keys.require_newest()?;
 
     let mut report = Report { began, segment_bytes: scan.segment_bytes, ..Report::default() };
     let was_lost = |name: &String| previous.as_ref().is_some_and(|old| old.lost.contains(name));

@@ -184,8 +184,13 @@ impl Report {
     /// Adds the previous results of the configured repositories that were not read this time.
     pub(super) fn merged_with(mut self, previous: Option<Self>, configured: &[String]) -> Self {
         for old in previous.into_iter().flat_map(|previous| previous.repositories) {
-            if configured.contains(&old.repository) && self.of(&old.repository).is_none() {
-                self.repositories.push(old);
+            match self.repositories.iter_mut().find(|new| new.repository == old.repository) {
+                // An interrupted check does not prove that earlier damage is gone.
+                Some(new) if new.error.is_some() => {
+                    new.unrepaired = new.unrepaired.max(old.unrepaired)
+                }
+                None if configured.contains(&old.repository) => self.repositories.push(old),
+                _ => {}
             }
         }
         self
@@ -205,5 +210,23 @@ impl Report {
             drop(place.sites.available().remove(&older).await);
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn damage_is_remembered_until_a_check_completes() {
+        let of = |error: Option<&str>, unrepaired| {
+            let (repository, error) = ("south".to_owned(), error.map(str::to_owned));
+            let south = RepositoryReport { repository, error, unrepaired, ..Default::default() };
+            Report { repositories: vec![south], ..Report::default() }
+        };
+        let after = |new: Report| {
+            new.merged_with(Some(of(None, 3)), &["south".to_owned()]).repositories[0].unrepaired
+        };
+        assert_eq!([of(Some("down"), 0), Report::default(), of(None, 0)].map(after), [3, 3, 0]);
     }
 }

@@ -376,13 +376,20 @@ impl<'a> Scan<'a> {
             Ok(None) => return (CopyState::Bad(Problem::Missing, String::new()), None, None),
             Err(error) => return (CopyState::Unknown(error), None, None),
         };
-        let (place, name, bytes) = (self.place.clone(), name.to_owned(), content.clone());
-        match spawn_blocking(move || validate(&place, &name, &bytes)).await {
-            Ok(Ok(valid)) => (CopyState::Intact(content.len() as u64), Some(content), Some(valid)),
-            Ok(Err(error)) => {
-                (CopyState::Bad(Problem::Damaged, error.to_string()), Some(content), None)
-            }
-            Err(error) => (CopyState::Unknown(Error::Refused(error.to_string())), None, None),
+        loop {
+            let key_count = self.place.keys.count();
+            let (place, name, bytes) = (self.place.clone(), name.to_owned(), content.clone());
+            let (state, valid) = match spawn_blocking(move || validate(&place, &name, &bytes)).await
+            {
+                Ok(Ok(valid)) => (CopyState::Intact(content.len() as u64), Some(valid)),
+                // The key may have been rotated since the check began.
+                Ok(Err(_)) if self.place.sites.learn_keys(key_count).await => continue,
+                Ok(Err(error)) => (CopyState::Bad(Problem::Damaged, error.to_string()), None),
+                Err(error) => {
+                    return (CopyState::Unknown(Error::Refused(error.to_string())), None, None);
+                }
+            };
+            return (state, Some(content), valid);
         }
     }
 
@@ -435,7 +442,10 @@ impl<'a> Scan<'a> {
         if self.options.repair {
             match &good {
                 Some((content, _)) => self.repair(&mut outcome, content).await,
-                None if is_certain && ["trial", "mark"].contains(&folder) => {
+                None if is_certain
+                    && ["trial", "mark"].contains(&folder)
+                    && self.place.keys.require_newest().is_ok() =>
+                {
                     self.discard(&mut outcome).await;
                 }
                 None => {}

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io;
+use std::io::{self, Write as _};
 use std::ops::Range;
-use std::os::unix::fs::FileExt as _;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -170,8 +170,9 @@ impl Gatherer {
         let Some(segment) = Segment::parse(name, bytes) else { return self.get(name).await };
         let path = self.spool.join(name);
         let copy = async |from: &Path, to: &Path| {
-            let copied = tokio::fs::copy(from, to).await;
-            copied.map(drop).map_err(|error| spool_error(to, &error))
+            let from = from.to_owned();
+            write_spooled(to, true, move |to| io::copy(&mut open_spooled(&from)?, to).map(drop))
+                .await
         };
         if let Some(open) = self.open.as_mut().filter(|open| open.segment == segment) {
             let fetched = self.way.extend(segment, &open.path, open.until, false).await?;
@@ -203,7 +204,7 @@ impl Gatherer {
         let path = self.spool.join(name);
         if let Some(timeline) = history::parse_file_name(name) {
             let Some(text) = self.way.history_file(timeline).await? else { return Ok(None) };
-            tokio::fs::write(&path, text).await.map_err(|error| spool_error(&path, &error))?;
+            write_spooled(&path, true, move |file| file.write_all(&text)).await?;
             return Ok(Some((path, Lsn(0))));
         }
         let Some(segment) = Segment::parse(name, self.way.segment_bytes) else { return Ok(None) };
@@ -408,18 +409,44 @@ impl Way {
         wal: Vec<u8>,
         range: Range<Lsn>,
     ) -> Result<(), Error> {
-        let (file, bytes, first) = (path.to_owned(), self.segment_bytes, piece.from);
-        let write = spawn_blocking(move || {
-            let mut options = File::options();
-            let file =
-                options.write(true).create(true).truncate(range.start == start).open(file)?;
+        let (bytes, first) = (self.segment_bytes, piece.from);
+        write_spooled(path, range.start == start, move |file| {
             file.set_len(bytes)?;
             let offset = |lsn: Lsn| (lsn.0 - first.0) as usize;
             file.write_all_at(&wal[offset(range.start)..offset(range.end)], range.start.0 - start.0)
-        });
-        let written = write.await.map_err(|error| Error::Refused(error.to_string()))?;
-        written.map_err(|error| spool_error(path, &error))
+        })
+        .await
     }
+}
+
+/// Opens or creates a file in the spool. The directory may belong to PostgreSQL's user while this
+/// process is root, so a link that was planted there must not lead to another file.
+fn open_spooled(path: &Path) -> io::Result<File> {
+    let mut options = File::options();
+    options.read(true).write(true).create(true).truncate(false);
+    let file = options.custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path)?;
+    let metadata = file.metadata()?;
+    match metadata.is_file() && metadata.nlink() == 1 {
+        true => Ok(file),
+        false => Err(io::Error::other("it is a link or a special file")),
+    }
+}
+
+async fn write_spooled(
+    path: &Path,
+    truncate: bool,
+    write: impl FnOnce(&mut File) -> io::Result<()> + Send + 'static,
+) -> Result<(), Error> {
+    let own = path.to_owned();
+    let written = spawn_blocking(move || {
+        let mut file = open_spooled(&own)?;
+        if truncate {
+            file.set_len(0)?;
+        }
+        write(&mut file)
+    });
+    let written = written.await.map_err(|error| Error::Refused(error.to_string()))?;
+    written.map_err(|error| spool_error(path, &error))
 }
 
 fn owned(links: Vec<(&Piece, Range<Lsn>)>) -> Vec<(Piece, Range<Lsn>)> {
@@ -455,5 +482,23 @@ pub(crate) fn open_piece(
             Ok((WallMillis(time), content))
         }
         None => Err(Error::Damaged { name, why: "it is too short".to_owned() }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_link_in_the_spool_is_not_followed() {
+        let dir = tempfile::tempdir().unwrap();
+        let [other, symbolic, hard] =
+            ["other", "symbolic", "hard"].map(|name| dir.path().join(name));
+        std::fs::write(&other, "kept").unwrap();
+        std::os::unix::fs::symlink(&other, &symbolic).unwrap();
+        write_spooled(&symbolic, true, |file| file.write_all(b"WAL")).await.unwrap_err();
+        std::fs::hard_link(&other, &hard).unwrap();
+        write_spooled(&hard, true, |file| file.write_all(b"WAL")).await.unwrap_err();
+        assert_eq!(std::fs::read(other).unwrap(), b"kept");
     }
 }

@@ -174,7 +174,8 @@ impl Verification {
         }
         let loss = self.check.as_ref().and_then(Report::loss);
         problems.extend(loss.map(|loss| {
-            format!("{loss}: `hactl backup list` shows what can be restored, and `hactl backup check` updates this alarm")
+            format!("{loss}: `hactl backup list` shows what can be restored. To clear this alarm, remove the \
+                 affected backups with `hactl backup expire`, then run `hactl backup check`")
         }));
         let skipped = self.trials.last().and_then(|trial| trial.skipped.as_ref());
         problems.extend(skipped.filter(|skipped| skipped.failed).map(|skipped| {

@@ -119,7 +119,7 @@ impl Sites {
 
     /// Searches the repositories for keys that objects have named, since another process may have rotated the key. Returns
     /// whether there are more than `before` now.
-    pub(in crate::sites) async fn learn_keys(&self, before: usize) -> bool {
+    pub(crate) async fn learn_keys(&self, before: usize) -> bool {
         let Some(keys) = self.keys() else { return false };
         let wanted = keys.seal().wanted_keys();
         if !wanted.is_empty() && Box::pin(self.load_keys(keys)).await.is_ok() {
