@@ -3,6 +3,9 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::panic::AssertUnwindSafe;
+
+use futures_util::FutureExt as _;
 
 use quorate_backup::check::{self, Options};
 use quorate_backup::keep::{self, Catalog, Place, RestorePlan};
@@ -288,8 +291,8 @@ struct Fixture {
     objects: [Files; 2],
     /// The objects that retention has marked for removal.
     expired: BTreeSet<String>,
-    /// The files of each backup, and the objects that it needs.
-    backups: BTreeMap<String, (Files, Vec<String>)>,
+    /// The files of each backup, the objects that it needs, and the start of its first segment.
+    backups: BTreeMap<String, (Files, Vec<String>, Lsn)>,
 }
 
 impl Fixture {
@@ -313,9 +316,10 @@ impl Fixture {
         let source = cluster.test_restore(&cluster.place).await.unwrap();
         assert!(source.report.is_healthy() && source.complete.len() == 2, "{source:?}");
         let mut backups = BTreeMap::new();
-        for Summary { id, .. } in [&first, &second] {
+        for Summary { id, start, .. } in [&first, &second] {
             let needs = base::needs(sites, seal, id).await.unwrap().unwrap();
-            backups.insert(id.clone(), (cluster.files(&cluster.place, id).await.unwrap(), needs));
+            let files = cluster.files(&cluster.place, id).await.unwrap();
+            backups.insert(id.clone(), (files, needs, Lsn(start.0 - start.0 % SEGMENT)));
         }
         let goal = |target, needs: Point| Goal { target, backup: None, needs: needs.lsn };
         let goals = vec![
@@ -415,10 +419,12 @@ impl Fixture {
     fn needs(&self, goal: &Goal, object: &str) -> bool {
         let mut backups = self.backups.values();
         let is_late = goal.backup.is_none() && goal.needs >= self.goals[5].needs;
-        let (_, needed) = if is_late { backups.next_back() } else { backups.next() }.unwrap();
+        let (_, needed, start) =
+            if is_late { backups.next_back() } else { backups.next() }.unwrap();
         let is_before = |piece: Piece| {
             // The first timeline's own copy of the segment of the fork is never needed.
-            piece.from < goal.needs
+            piece.to > *start
+                && piece.from < goal.needs
                 && (piece.timeline == Timeline(2) || piece.from.0 < self.fork_segment())
                 && (piece.timeline == Timeline(1) || goal.needs > self.goals[3].needs)
         };
@@ -435,7 +441,6 @@ impl Fixture {
     }
 
     async fn case(&self, object: &str, harm: Harm, repositories: &[usize]) {
-        eprintln!("{object}: {harm:?} in {repositories:?}");
         self.reset();
         repositories.iter().for_each(|index| harm.apply(&self.cluster.path(*index, object)));
         let (place, is_single) = (self.cluster.open().await.unwrap(), repositories.len() == 1);
@@ -470,6 +475,8 @@ impl Fixture {
             let is_replaced = object.starts_with("trial/check-");
             let content = || fs::read(self.cluster.path(repositories[0], object)).unwrap();
             assert!(is_replaced || content() == self.objects[0][object], "it is not repaired");
+        } else if object.starts_with("timeline/") {
+            assert!(source.unwrap().report.is_healthy(), "the history is rebuilt from the WAL");
         } else if !is_all_reached {
             // A removed manifest cannot be told from an expired backup.
             let is_expired = harm == Harm::Remove && object.starts_with("backup/");
@@ -487,15 +494,21 @@ impl Fixture {
 async fn damage_to_any_object_is_survived_or_refused() {
     let mut fixture = Fixture::build().await;
     let rounds = std::env::var("SEEDS").map_or(1, |n| n.parse().expect("SEEDS is a number"));
+    let mut failed = Vec::new();
     for seed in 0..rounds {
         let mut random = StdRng::seed_from_u64(seed);
         for (object, content) in &fixture.objects[0] {
             for repositories in [&[random.random_range(0..2)][..], &[0, 1]] {
                 let length = content.len().min(fixture.objects[1][object].len());
-                fixture.case(object, Harm::draw(&mut random, length), repositories).await;
+                let harm = Harm::draw(&mut random, length);
+                let case = AssertUnwindSafe(fixture.case(object, harm, repositories));
+                if case.catch_unwind().await.is_err() {
+                    failed.push(format!("seed {seed}: {object}: {harm:?} in {repositories:?}"));
+                }
             }
         }
     }
+    assert!(failed.is_empty(), "{failed:#?}");
 
     eprintln!("-- copies of a pack that are damaged in different places are merged");
     let packs = fixture.objects[0].iter().filter(|(name, _)| name.starts_with("pack/"));
