@@ -151,11 +151,7 @@ pub async fn tidy(
     // First the backups: none may be there without what it needs.
     let (first, rest): (Vec<_>, Vec<_>) =
         due.remove.into_iter().partition(|name| old.contains(name));
-    for names in [&first, &rest] {
-        if !names.is_empty() {
-            sites.remove(names).await?;
-        }
-    }
+    sites.remove_in_order(&first, &rest).await?;
     Ok(Tidied { marks: due.marks, removed: first.len() + rest.len() })
 }
 

@@ -2,7 +2,6 @@
 //!
 //! A repository that refuses deletions still holds every backup, so the refusal is a warning and not a failure.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,9 +9,9 @@ use futures_util::future::join_all;
 use tokio::time::{Instant, timeout};
 
 use super::{ANSWER, Site, WHOLE, lock};
-use crate::Sites;
 use crate::sites::store::Store;
 use crate::sites::trouble::{Refusal, Trouble};
+use crate::{Error, Sites};
 
 /// Objects per batch. Each batch has its own timeout.
 const BATCH: usize = 200;
@@ -25,12 +24,6 @@ pub(super) struct DeletionState {
     /// The store's error code, if it refused.
     refused: Option<String>,
     reloaded: Option<Instant>,
-    /// Expired backups that the repository has kept. Their data must not be deleted before they are.
-    kept_backups: BTreeSet<String>,
-}
-
-fn is_backup(name: &str) -> bool {
-    name.rsplit('/').nth(1) == Some("backup")
 }
 
 impl Site {
@@ -44,25 +37,23 @@ impl Site {
         if self.place.append_only || names.is_empty() {
             return Ok(());
         }
-        let (kept, was_refused) = {
+        let was_refused = {
             let mut state = lock(&self.deletion);
             if state.reloaded.is_some_and(|at| at.elapsed() > RELOAD_INTERVAL) {
                 state.reloaded = Some(Instant::now());
                 *lock(&self.store) = None;
             }
-            (Vec::from_iter(state.kept_backups.iter().cloned()), state.refused.is_some())
+            state.refused.is_some()
         };
         // One request is enough to find out that deletions are still refused.
         let (first, rest) = names.split_at(usize::from(was_refused));
-        let batches: Vec<&[String]> =
-            kept.chunks(1).chain(first.chunks(1)).chain(rest.chunks(BATCH)).collect();
+        let batches: Vec<&[String]> = first.chunks(1).chain(rest.chunks(BATCH)).collect();
         for batch in batches {
             let delete = |store: Arc<Store>| async move { store.delete(batch).await };
             let result = self.request(ANSWER * 6, !was_refused, delete).await;
             let mut state = lock(&self.deletion);
             match result {
                 Ok(deleted) => {
-                    state.kept_backups.retain(|name| !batch.contains(name));
                     if deleted > 0 {
                         (state.refused, state.reloaded) = (None, None);
                     }
@@ -71,7 +62,6 @@ impl Site {
                 Err(Trouble { refusal: Some(Refusal::Denied(code)), .. }) => {
                     state.refused = Some(code);
                     state.reloaded.get_or_insert_with(Instant::now);
-                    state.kept_backups.extend(names.iter().filter(|name| is_backup(name)).cloned());
                     return Ok(());
                 }
                 Err(trouble) => {
@@ -93,6 +83,21 @@ impl Site {
 }
 
 impl Sites {
+    /// Deletes `first`, and then `rest` except in repositories that have kept `first`. This keeps the data of a backup
+    /// whose manifest cannot be deleted yet.
+    ///
+    /// # Errors
+    /// As with [`Sites::remove`].
+    pub async fn remove_in_order(&self, first: &[String], rest: &[String]) -> Result<(), Error> {
+        if !first.is_empty() {
+            self.remove(first).await?;
+        }
+        if rest.is_empty() {
+            return Ok(());
+        }
+        self.remove_where(rest, |site| first.is_empty() || site.can_delete()).await
+    }
+
     /// Addresses of the repositories that keep what [`Sites::remove`] was asked to delete: they are append-only, or
     /// they refused the last deletion. Neither is an error of `remove`, so call this after it.
     pub fn undeletable(&self) -> Vec<String> {

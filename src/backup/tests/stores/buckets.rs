@@ -174,11 +174,14 @@ async fn a_backup_that_cannot_be_deleted_keeps_its_data() {
     for name in ["pack/1", "backup/1"] {
         sites.create(name, one()).await.unwrap();
     }
-    sites.remove(&names(&["backup/1"])).await.unwrap();
-    sites.remove(&names(&["pack/1"])).await.unwrap();
+    let (backup, packs) = (names(&["backup/1"]), names(&["pack/1"]));
+    sites.remove_in_order(&backup, &packs).await.unwrap();
     assert_eq!(server.state().objects.len(), 2);
     server.state().intercept = None;
-    sites.remove(&names(&["pack/1"])).await.unwrap();
+    // The operator may have decided to keep the backup since, so the refused deletion is not repeated.
+    sites.remove(&names(&["wal/1"])).await.unwrap();
+    assert_eq!(server.state().objects.len(), 2);
+    sites.remove_in_order(&backup, &packs).await.unwrap();
     assert_eq!(server.state().objects.len(), 0);
 }
 
