@@ -92,6 +92,9 @@ pub fn command_elsewhere(program: &str) -> Command {
 pub async fn hactl_elsewhere(arguments: &[&str]) -> Hactl {
     let mut command = command_elsewhere(hactl_bin());
     command.args(arguments);
+    if let Some(dir) = super::given_bin_dir().filter(|_| arguments.first() == Some(&"restore")) {
+        command.arg("--bin-dir").arg(dir);
+    }
     let output = tokio::task::spawn_blocking(move || command.output().expect("hactl"));
     let output = output.await.expect("no panic");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();

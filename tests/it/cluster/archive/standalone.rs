@@ -134,7 +134,9 @@ async fn a_restore_on_another_machine_is_a_standalone_server() {
         .replace("2026-12-01 12:00:00+00", &second)
         .replace(
             "hactl restore",
-            &format!("hactl restore --config {file} --set shared_preload_libraries="),
+            &format!(
+                "hactl restore --config {file} --bin-dir $bin --set shared_preload_libraries="
+            ),
         )
         .replace("hactl psql", "hactl psql -U postgres")
         .replace("hactl ", &format!("{} -c main -e {} ", hactl_bin(), node.api()));
