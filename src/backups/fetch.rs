@@ -92,6 +92,15 @@ fn has_more(order: &Order<'_>, segment: Segment, fetched: &Path) -> io::Result<b
     extends(own?, open_fetched(fetched)?)
 }
 
+/// Whether the fetched history file is only a comment, and the server has its own. That is so for the timeline of an
+/// interrupted promotion, which the repository does not know yet. PostgreSQL would replace the real file.
+fn has_own_history(order: &Order<'_>, name: &str, fetched: &Path) -> io::Result<bool> {
+    let mut first = [0];
+    open_fetched(fetched)?.read_exact(&mut first)?;
+    let own = order.data.join("pg_wal").join(name);
+    Ok(first == *b"#" && order.user.act(|| own.exists())?)
+}
+
 /// Opens a fetched file with our rights. Its directory belongs to PostgreSQL's user, who could replace it with a link.
 fn open_fetched(path: &Path) -> io::Result<File> {
     File::options().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(path)
@@ -169,8 +178,10 @@ pub(super) async fn serve(
                 if let Some(segment) = segment {
                     watched.count_segment(segment.number);
                 }
-                let is_stale =
-                    segment.is_some_and(|segment| has_more(order, segment, &path).unwrap_or(false));
+                let is_stale = match segment {
+                    Some(segment) => has_more(order, segment, &path).unwrap_or(false),
+                    None => has_own_history(order, name, &path).unwrap_or(false),
+                };
                 let file = tokio::fs::File::from_std(open_fetched(&path)?);
                 let head = format!("+{}\n", file.metadata().await?.len());
                 let _ = tokio::fs::remove_file(&path).await;
