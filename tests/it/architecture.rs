@@ -42,6 +42,7 @@ const TABLE: &[(&str, &[&str])] = &[
             "domain",
             "postgres",
             "node::known_secrets",
+            "node::current_secrets",
             "convert",
             "small_file",
             "disk",
