@@ -130,7 +130,7 @@ async fn events_are_chosen_and_shown() {
     let (code, _, err) = run("events --kind nonsense", at()).await;
     assert!(code == Some(2) && err.contains("there is no such kind"), "{err}");
     let (code, _, err) = run("events --after yesterday", at()).await;
-    assert!(code == Some(2) && err.contains("15m"), "{err}");
+    assert!(code == Some(2) && err.contains("-10m"), "{err}");
     let (code, _, err) = run("events nope", at()).await;
     assert!(code == Some(1) && err.contains("rule: cluster.exists"), "{err}");
 }
