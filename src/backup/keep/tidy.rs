@@ -61,7 +61,6 @@ async fn tidy(
     sleep(FIRST).await;
     loop {
         let done = retention::tidy(&place.sites, &place.seal, &rules, now()).await;
-        place.sites.sweep().await;
         let problem =
             done.as_ref().err().map(|error| format!("old backups do not expire: {error}"));
         report.send_replace(problem);
