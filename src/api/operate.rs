@@ -59,6 +59,8 @@ impl Operations {
     /// Waits for the first reports of the members: a leader that was elected a moment ago has heard of
     /// nobody, which says nothing of them. Leadership moves by itself soon after a change of primary.
     /// Also for a new report of the member that it is about: one that is late is no silence.
+    /// Finally it waits for standbys that are reconnecting.
+
     pub(super) async fn informed(&self, cluster: &ClusterName, about: Option<&MemberName>) {
         let known = || {
             let view = self.source.view();
@@ -73,6 +75,15 @@ impl Operations {
                 && about.is_none_or(reports)
         };
         found(LOOK_EVERY, plan::FRESH, || known().then_some(())).await;
+
+        let connected = || {
+            let view = self.source.view();
+            let both = view.clusters.get(cluster).zip(view.state.cluster(cluster));
+            !both.is_some_and(|(seen, state)| {
+                plan::standby_is_reconnecting(state, &seen.observations, view.now)
+            })
+        };
+        found(LOOK_EVERY, plan::RECONNECT_GRACE, || connected().then_some(())).await;
     }
 
     pub(super) async fn switchover(

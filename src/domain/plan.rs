@@ -11,6 +11,7 @@ mod health;
 mod jobs;
 mod open;
 mod operation;
+mod reconnect;
 mod removal;
 mod restart;
 mod restore;
@@ -38,6 +39,7 @@ pub use operation::{
     OperationProblem, Slots, failover_check, reinitialise_check, switchover_check,
     switchover_check_with,
 };
+pub use reconnect::{RECONNECT_GRACE, standby_is_reconnecting};
 pub use removal::{NotDown, member_removal_check, members_not_down};
 pub use restart::{restart_check, settings_are_known};
 pub use restore::restore_check;

@@ -260,6 +260,46 @@ async fn a_dry_run_changes_nothing() {
     assert_eq!(served.fake.cluster(), before);
 }
 
+/// Sets whether the primary's report lists `b` as streaming. Either way, `b` streamed just now.
+fn primary_sees_b_streaming(fake: &Fake, streaming: bool) {
+    use quorate::domain::observation::Condition;
+    fake.learn(|view| {
+        let now = view.now;
+        let seen = &mut view.clusters.get_mut(&main_cluster()).unwrap().observations;
+        seen.last_streaming.insert(member("b"), now);
+        match &mut seen.members.get_mut(&member("a")).unwrap().report.condition {
+            Condition::Primary(a) => {
+                a.standbys.get_mut(&member("b")).unwrap().streaming = streaming
+            }
+            other => panic!("a is not the primary: {other:?}"),
+        }
+    });
+}
+
+#[tokio::test]
+async fn a_switchover_waits_for_a_standby_that_is_reconnecting() {
+    let served = Served::new(Fake::leader()).await;
+    let mut api = api(&served).await;
+    primary_sees_b_streaming(&served.fake, false);
+    let reconnect = async {
+        // The read barrier comes directly before the checks.
+        while *served.fake.barriers.lock().unwrap() == 0 {
+            tokio::task::yield_now().await;
+        }
+        primary_sees_b_streaming(&served.fake, true);
+    };
+    let (answer, ()) = within(async { tokio::join!(api.switchover(to("b")), reconnect) }).await;
+    assert_eq!(answer.unwrap().into_inner().target, "b");
+}
+
+#[tokio::test]
+async fn a_switchover_is_refused_if_the_standby_does_not_reconnect() {
+    let served = Served::new(Fake::leader()).await;
+    primary_sees_b_streaming(&served.fake, false);
+    let refused = within(api(&served).await.switchover(to("b"))).await.unwrap_err();
+    assert_eq!(rules(&refused), ["switchover.target-streams"]);
+}
+
 #[tokio::test]
 async fn checks_stand_before_the_proposal_and_rejections_after_it() {
     let served = Served::new(Fake::leader()).await;
