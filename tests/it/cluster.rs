@@ -17,6 +17,7 @@ mod backup_keys;
 mod bootstrap;
 mod centres;
 mod chaos;
+mod config_input;
 mod disks;
 mod early;
 mod failsafe;
