@@ -214,7 +214,9 @@ fn rules_of_our_form_are_left_out_and_told() {
 
 #[test]
 fn an_include_of_what_the_user_may_not_read_gives_nothing_away() {
-    let Ok(user) = OsUser::resolve(Some("nobody")) else { return };
+    let Ok(user) = OsUser::resolve(Some("nobody")) else {
+        quorate_skip::skip!("switching to the user nobody needs root")
+    };
     let dir = tempfile::tempdir().unwrap();
     let mode = |path: &Path, mode| {
         let mode = std::os::unix::fs::PermissionsExt::from_mode(mode);

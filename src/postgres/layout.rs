@@ -311,8 +311,7 @@ mod tests {
         std::fs::create_dir(&layout.pgdata).unwrap();
         layout.mark_incomplete("rewind", &user).unwrap();
         if mark::get(&layout.pgdata).unwrap().is_none() {
-            eprintln!("skipped: this file system has no attributes");
-            return;
+            quorate_skip::skip!("the file system has no extended attributes");
         }
         let moved = Layout::new(path("moved"), path("run"), path("run"), path("log")).unwrap();
         std::fs::rename(&layout.pgdata, &moved.pgdata).unwrap();

@@ -146,10 +146,7 @@ mod tests {
         assert!(disk.look().is_err(), "there is no directory yet");
         fs::create_dir(disk.dir()).unwrap();
         let store = disk.look().unwrap();
-        if !store.reserved {
-            eprintln!("skipped: this machine has little room itself");
-            return;
-        }
+        assert!(store.reserved, "the test needs 192 MiB of free disk space: {store:?}");
         let bytes = fs::metadata(root.path().join("raft/quorate.reserve")).unwrap().blocks() * 512;
         assert!(bytes >= RESERVE_BYTES.min(store.space.total_bytes / RESERVE_PART) / 2);
         assert!(disk.spend() && !disk.spend());

@@ -296,7 +296,7 @@ fn a_store_is_begun_read_and_retired() {
 #[test]
 fn a_directory_of_another_user_is_left_alone() {
     if !nix::unistd::geteuid().is_root() {
-        return;
+        quorate_skip::skip!("changing the owner of a directory needs root");
     }
     let dir = tempfile::tempdir().unwrap();
     drop(Place::create(&dir.path().join("data/dir")).unwrap());

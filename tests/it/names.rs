@@ -24,8 +24,7 @@ fn known_names_lead_somewhere_while_the_resolver_is_away() {
         return child(Path::new(&dir));
     }
     if !nix::unistd::geteuid().is_root() {
-        eprintln!("skipped: only root has a file system view of its own");
-        return;
+        quorate_skip::skip!("a mount namespace needs root");
     }
     let temporary = tempfile::tempdir().unwrap();
     let at = |name: &str| temporary.path().join(name);

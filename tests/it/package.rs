@@ -17,8 +17,7 @@ fn run(command: &mut Command) {
 fn installed_upgraded_and_purged_without_an_outage() {
     // SAFETY: it only reads.
     if unsafe { libc::geteuid() } != 0 {
-        eprintln!("skipped: only root can install packages, also in a root of its own");
-        return;
+        quorate_skip::skip!("installing a package needs root");
     }
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let programs = Path::new(env!("CARGO_BIN_EXE_hanode")).parent().expect("a directory");

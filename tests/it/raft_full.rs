@@ -62,8 +62,7 @@ fn command(number: usize) -> Command {
 async fn a_full_store_is_opened_anew() {
     let dir = tempfile::tempdir().expect("a directory");
     let Some(small) = SmallDisk::mount(&dir.path().join("raft"), 60) else {
-        eprintln!("skipped: no file system can be mounted here");
-        return;
+        quorate_skip::skip!("cannot mount a file system");
     };
     let disk = Disk::new(&dir.path().join("raft"));
     let mut acknowledged = Vec::new();

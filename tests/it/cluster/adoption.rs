@@ -41,8 +41,9 @@ async fn goods(cluster: &Cluster, node: &Node) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_single_server() {
     if crate::support::given_bin_dir().is_some() {
-        eprintln!("not with programs of PGBIN: Debian makes clusters with its own");
-        return;
+        quorate_skip::skip_version!(
+            "pg_createcluster supports only the PostgreSQL version that Debian installed"
+        );
     }
     let options = adopting(3);
     // Goes after the cluster, whose data it names.

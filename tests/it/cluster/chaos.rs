@@ -180,7 +180,7 @@ fn it_survives_and_heals() {
             dir.as_ref().and_then(|_| HangingDisk::mount(&image, &cluster.nodes[0].state_dir()));
         let disks = [disk, None, None];
         if dir.is_some() && !cluster.nodes.iter().all(|node| node.set_clock(0)) {
-            eprintln!("clocks are left alone: libfaketime is not installed");
+            quorate_skip::skip_part!("clock faults need libfaketime");
         }
         cluster.nodes.iter().for_each(|node| node.install(released.clone()));
         cluster.bring_up(&options).await;

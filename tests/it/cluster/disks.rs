@@ -15,8 +15,7 @@ async fn the_primarys_disk_is_full() {
     // The member that comes first makes the data, and is the first primary.
     let node = &cluster.nodes[0];
     let Some(disk) = SmallDisk::mount(&node.state_dir(), 500) else {
-        eprintln!("skipped: no file system can be mounted here");
-        return;
+        quorate_skip::skip!("cannot mount a file system");
     };
     cluster.bring_up(&options).await;
     let since = Instant::now();
@@ -94,8 +93,7 @@ async fn the_disk_of_a_member_comes_late() {
     let node = &cluster.nodes[2];
     let (volume, place) = (cluster.dir().join("volume"), node.state_dir().join("disk"));
     let Some(mounted) = Covered::with(&volume, &place) else {
-        eprintln!("skipped: no directory can be mounted here");
-        return;
+        quorate_skip::skip!("cannot bind-mount a directory");
     };
     cluster.bring_up(&options).await;
     let writer = cluster.writer(Mode::Fresh);

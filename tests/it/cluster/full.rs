@@ -34,7 +34,7 @@ fn data_disks(nodes: &[Node]) -> Option<Vec<SmallDisk>> {
     let disks: Option<Vec<_>> =
         nodes.iter().map(|n| SmallDisk::mount(&n.state_dir().join("d"), DATA_MIB)).collect();
     if disks.is_none() {
-        eprintln!("skipped: no file system can be mounted here");
+        quorate_skip::skip!("cannot mount a file system");
     }
     disks
 }
@@ -305,8 +305,7 @@ async fn the_disk_of_a_raft_store_is_full() {
     let cluster = Cluster::prepare("the_disk_of_a_raft_store_is_full", &options);
     let mount = |n: &Node| SmallDisk::mount(&n.state_dir().join("raft"), RAFT_MIB);
     let Some(disks) = cluster.nodes.iter().map(mount).collect::<Option<Vec<_>>>() else {
-        eprintln!("skipped: no file system can be mounted here");
-        return;
+        quorate_skip::skip!("cannot mount a file system");
     };
     cluster.bring_up(&options).await;
     let since = Instant::now();

@@ -41,8 +41,7 @@ async fn freeze_disk(name: &str, data_alone: bool) {
     let node = &cluster.nodes[0];
     let at = if data_alone { node.state_dir().join("disk") } else { node.state_dir() };
     let Some(disk) = HangingDisk::mount(&cluster.dir().join("disk.image"), &at) else {
-        eprintln!("skipped: no file system can be mounted here");
-        return;
+        quorate_skip::skip!("cannot mount a file system");
     };
     if data_alone {
         let config = std::fs::read_to_string(node.config()).expect("a configuration");
@@ -210,8 +209,7 @@ async fn a_busy_server_is_left_alone() {
     let node = cluster.primary().await;
     let pids: Vec<i32> = node.tree().processes().iter().map(|p| p.pid()).collect();
     let Some(limit) = Limit::put_on(&pids) else {
-        eprintln!("skipped: processor time cannot be limited here");
-        return;
+        quorate_skip::skip!("cannot set a CPU quota (cgroup v1)");
     };
     let script = cluster.dir().join("busy.sql");
     let sql = "SELECT sum(sqrt(i)) FROM generate_series(1, 200000) i;\n";

@@ -63,8 +63,7 @@ async fn a_copy_stays_on_the_disks_where_the_data_is() {
     let (Some(_data), Some(_wal)) =
         (SmallDisk::mount(&disk("disk"), 500), SmallDisk::mount(&disk("waldisk"), 300))
     else {
-        eprintln!("skipped: no file system can be mounted here");
-        return;
+        quorate_skip::skip!("cannot mount a file system");
     };
     let real = disk("disk").join("main");
     fs::create_dir_all(named.parent().unwrap()).unwrap();
@@ -120,8 +119,7 @@ async fn the_data_directory_is_a_mount_point() {
     let settings = site.settings("b");
     let mount = settings.layout.pgdata.clone();
     let Some(_disk) = SmallDisk::mount(&mount, 500) else {
-        eprintln!("skipped: no file system can be mounted here");
-        return;
+        quorate_skip::skip!("cannot mount a file system");
     };
     fs::create_dir(mount.join("lost+found")).unwrap();
     let b = Member::new(settings.clone()).await;
@@ -256,6 +254,8 @@ async fn a_rewind_outlives_its_source() {
     if let Some(disk) = &disk {
         move_behind_link(&wal, &place.join("wal"));
         disk.fill_to(20 << 20);
+    } else {
+        quorate_skip::skip_part!("cannot mount a file system");
     }
     assert_eq!(b.db.rewind(&duty, &spec).await.unwrap(), Rewound::Done);
     assert!(!fs::symlink_metadata(&wal).unwrap().is_symlink());

@@ -25,8 +25,7 @@ async fn a_full_disk_is_survived() {
     // Everything of the member is on it.
     let place = layout.pgdata.parent().unwrap().parent().unwrap().to_owned();
     let Some(disk) = SmallDisk::mount(&place, 300) else {
-        eprintln!("skipped: no file system can be mounted here");
-        return;
+        quorate_skip::skip!("cannot mount a file system");
     };
     let b = Member::new(settings).await;
     let Survey { disks, aside, .. } = b.db.survey().await.unwrap();

@@ -161,8 +161,7 @@ async fn a_primary_that_was_killed_during_a_backup_comes_back() {
     let site = Site::new();
     let (a, guard, lineage) = first_primary(&site).await;
     if a.major() > 14 {
-        eprintln!("skipped: PostgreSQL {} has no such backups", a.major());
-        return;
+        quorate_skip::skip_version!("PostgreSQL {} has no such backups", a.major());
     }
     let role = RunRole::Primary { epoch: Epoch(2), promoted: Some(lineage), writes_open: true };
     a.db.save_run(&RunState { guard, role, ready: true }).await.unwrap();

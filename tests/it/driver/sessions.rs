@@ -195,8 +195,7 @@ async fn a_trigger_on_logins_keeps_nobody_out() {
     let site = Site::new();
     let mut pair = Pair::new(&site).await;
     if pair.lead.major() < 17 {
-        eprintln!("skipped: PostgreSQL has such triggers since 17");
-        return;
+        quorate_skip::skip_version!("login triggers need PostgreSQL 17");
     }
     pair.look_after().await;
     let sql = "CREATE TABLE public.logins (who text); \

@@ -79,8 +79,7 @@ async fn what_cannot_be_tried_is_not_used() {
     let (given, user) = (crate::support::given_bin_dir(), OsUser::resolve(None).unwrap());
     let found = Binaries::find(given.as_deref(), None, &user).await.unwrap();
     if found.major() < 15 {
-        eprintln!("skipped: before 15 there are no dry starts that could fail");
-        return;
+        quorate_skip::skip_version!("trial starts need PostgreSQL 15");
     }
     let (bin, mark) = (dir.path().join("bin"), dir.path().join("trouble"));
     std::fs::create_dir(&bin).unwrap();

@@ -44,6 +44,8 @@ async fn places_that_postgresql_does_not_get_to_are_named() {
     if unsafe { libc::geteuid() } == 0 {
         let Err(Error::Machine(why)) = made else { panic!("it was accepted") };
         assert!(why.contains("chmod o+x"), "{why}");
+    } else {
+        quorate_skip::skip_part!("running PostgreSQL as another user needs root");
     }
     std::fs::set_permissions(&data_dir, std::fs::Permissions::from_mode(0o755)).unwrap();
     let a = Member::new(settings).await;

@@ -18,7 +18,7 @@ fn shell(root: &Path, script: &str) {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_export_restores_across_timelines_and_backups_expire_by_hand() {
     if !has_fixture_major() {
-        return eprintln!("skipped: the released repository is of another major version");
+        quorate_skip::skip_version!("the released repository is of another major version");
     }
     let place = restored::place();
     let root = place.path();

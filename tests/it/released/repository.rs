@@ -86,7 +86,7 @@ async fn change_and_archive(member: &Member, place: &Place, id: u32) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_released_repository_restores_and_takes_new_wal_and_a_new_key() {
     if !has_fixture_major() {
-        return eprintln!("skipped: the released repository is of PostgreSQL {MAJOR}");
+        quorate_skip::skip_version!("the released repository is of PostgreSQL {MAJOR}");
     }
     let place = restored::place();
     let root = place.path();
