@@ -39,6 +39,7 @@ mod nodes;
 mod operators;
 mod page;
 mod partitions;
+mod postgres_features;
 mod refusals;
 mod rescue;
 mod restarts;

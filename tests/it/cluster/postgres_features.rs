@@ -1,0 +1,198 @@
+//! Ordinary PostgreSQL tools and features on a managed cluster: dumps, subscriptions, slots, unlogged tables,
+//! transaction ID wraparound, and base backups that fail.
+
+use std::os::unix::fs::{PermissionsExt, chown};
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::Command;
+
+use quorate::postgres::os_user::OsUser;
+
+use crate::support::{
+    Cluster, Conn, HEAL, Node, Options, SUPERUSER_PASSWORD, postgres_program, superuser, until,
+};
+
+async fn connect(node: &Node, database: &str) -> Conn {
+    Conn::open(superuser(node).dbname(database)).await.expect("a connection")
+}
+
+/// Waits until the output of a `hactl` command contains all `parts`.
+async fn await_output(cluster: &Cluster, arguments: &[&str], parts: &[&str]) {
+    until(&format!("hactl {arguments:?} prints {parts:?}"), HEAL, || async {
+        let output = cluster.hactl(arguments).await.stdout;
+        let output = output.split_whitespace().collect::<Vec<_>>().join(" ");
+        parts.iter().all(|part| output.contains(part)).then_some(())
+    })
+    .await;
+}
+
+async fn await_value(conn: &Conn, sql: &str, expected: &str) {
+    until(&format!("{sql} returns {expected}"), HEAL, || async {
+        (conn.must(sql).await == expected).then_some(())
+    })
+    .await;
+}
+
+/// Runs a PostgreSQL program in `dir` as the server's operating system user.
+fn run(dir: &Path, program: &str, arguments: &[&str]) -> Result<(), String> {
+    let user = OsUser::resolve(None).expect("the user of PostgreSQL");
+    let mut command = Command::new(postgres_program(program));
+    command.args(arguments).current_dir(dir).env("PGPASSWORD", SUPERUSER_PASSWORD);
+    let output = command.uid(user.uid()).gid(user.gid()).output().expect("the program starts");
+    match output.status.success() {
+        true => Ok(()),
+        false => Err(format!("{program}: {}", String::from_utf8_lossy(&output.stderr))),
+    }
+}
+
+/// Loads `pg_dumpall` of `node` into a fresh server, stopping at the first error.
+fn dump_and_restore(cluster: &Cluster, node: &Node) -> Result<(), String> {
+    let (dir, user) = (cluster.dir().join("dump"), OsUser::resolve(None).expect("the user"));
+    std::fs::create_dir(&dir).expect("a directory");
+    chown(&dir, Some(user.uid()), Some(user.gid())).expect("chown");
+    let source =
+        format!("host={} port={} user=postgres", node.socket_dir().display(), node.sql().port);
+    run(&dir, "pg_dumpall", &["-d", &source, "-f", "all.sql"])?;
+    run(&dir, "initdb", &["-N", "-A", "trust", "-U", "loader", "-D", "data"])?;
+    let options = format!("-k {} -c listen_addresses= -c fsync=off", dir.display());
+    run(&dir, "pg_ctl", &["-w", "-D", "data", "-l", "log", "-o", &options, "start"])?;
+    let target = format!("host={} user=loader dbname=postgres", dir.display());
+    let loaded =
+        run(&dir, "psql", &["-X", "-v", "ON_ERROR_STOP=1", "-d", &target, "-f", "all.sql"]);
+    run(&dir, "pg_ctl", &["-D", "data", "-m", "immediate", "stop"])?;
+    loaded
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dumps_load_and_failover_hazards_are_named() {
+    let cluster = Cluster::start("dumps_load", &Options::default()).await;
+    cluster.healed().await;
+    let primary = cluster.primary().await;
+    let log_start = primary.postgres_log().len();
+    let conn = connect(primary, "postgres").await;
+    for slot in ["quorate_backup", "tool"] {
+        conn.must(&format!("SELECT pg_create_physical_replication_slot('{slot}', true)")).await;
+    }
+    conn.must("CREATE DATABASE shop").await;
+    let shop = connect(primary, "shop").await;
+    shop.must("CREATE UNLOGGED TABLE cart (id int PRIMARY KEY)").await;
+    shop.must(
+        "CREATE SUBSCRIPTION orders CONNECTION 'host=/nonexistent' PUBLICATION orders \
+         WITH (connect = false)",
+    )
+    .await;
+    conn.must("ALTER ROLE ALL SET synchronous_commit = local").await;
+
+    eprintln!("-- the role settings of earlier releases are repaired, and a dump loads");
+    conn.must("SET local_preload_libraries FROM CURRENT").await;
+    conn.must("ALTER ROLE quorate_rewind SET local_preload_libraries FROM CURRENT").await;
+    conn.must("ALTER ROLE quorate_replication SET session_preload_libraries FROM CURRENT").await;
+    let empty = "SELECT count(*) FROM pg_db_role_setting, unnest(setconfig) c WHERE c LIKE '%='";
+    await_value(&conn, empty, "0").await;
+    dump_and_restore(&cluster, primary).unwrap();
+
+    eprintln!("-- unlogged tables");
+    await_output(&cluster, &["switchover", "--dry-run"], &["unlogged", "shop.public.cart"]).await;
+
+    eprintln!("-- commits that wait for no standby");
+    let fix = "ALTER SUBSCRIPTION \"orders\" SET (synchronous_commit = on)";
+    await_output(&cluster, &["doctor"], &[fix, "in database shop"]).await;
+    shop.must(fix).await;
+    until("the alarm is cleared", HEAL, || async {
+        (!cluster.hactl(&["doctor"]).await.stdout.contains("orders")).then_some(())
+    })
+    .await;
+    await_output(&cluster, &["doctor"], &["ALTER ROLE ALL RESET synchronous_commit"]).await;
+
+    eprintln!("-- slots of the operator");
+    let count =
+        |name| format!("SELECT count(*) FROM pg_replication_slots WHERE slot_name = '{name}'");
+    for standby in cluster.standbys().await {
+        await_value(&connect(standby, "postgres").await, &count("tool"), "1").await;
+    }
+    await_output(&cluster, &["doctor"], &["quorate_backup", "reserved"]).await;
+    assert_eq!(conn.must(&count("quorate_backup")).await, "1");
+
+    // Each standby has connected to the primary by now, to list its slots.
+    let log = primary.postgres_log();
+    let noise = ["could not receive data", "unexpected EOF", "SSL error"];
+    let lines = log.get(log_start..).unwrap_or(&log).lines();
+    let found: Vec<_> = lines.filter(|line| noise.iter().any(|n| line.contains(n))).collect();
+    assert!(found.is_empty(), "{found:#?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_primary_opens_at_the_wraparound_stop() {
+    let parameters = vec!["max_prepared_transactions = 2".to_owned()];
+    let cluster = Cluster::start("wraparound", &Options { parameters, ..Options::default() }).await;
+    cluster.healed().await;
+    let (old, new) = (cluster.primary().await, cluster.standbys().await[0]);
+    let conn = connect(old, "postgres").await;
+    // The agent's own catalog changes need transaction IDs.
+    await_value(&conn, "SELECT count(*) FROM pg_db_role_setting", "2").await;
+    conn.must("CREATE TABLE stuck ()").await;
+    // The lock keeps autovacuum from freezing the table.
+    conn.must("BEGIN; LOCK stuck IN SHARE MODE; PREPARE TRANSACTION 'forgotten'").await;
+    let xid = conn.must("SELECT txid_current() + 2147483648 + 500000").await;
+    conn.must(&format!(
+        "UPDATE pg_class SET relfrozenxid = '{xid}' WHERE relname = 'stuck'; \
+         UPDATE pg_database SET datfrozenxid = '{xid}' WHERE datname = 'postgres'"
+    ))
+    .await;
+    // PostgreSQL recomputes its limits when a VACUUM advances some database's datfrozenxid.
+    connect(old, "template1").await.must("VACUUM FREEZE").await;
+    let refused = conn.rows("SELECT txid_current()").await.unwrap_err();
+    assert!(format!("{refused:?}").contains("wraparound"), "{refused:?}");
+
+    let switched = cluster.switchover(&new.member).await;
+    assert_eq!(switched.code, 0, "{switched:?}");
+    let conn = connect(new, "postgres").await;
+    await_value(&conn, "SHOW default_transaction_read_only", "off").await;
+    assert!(
+        conn.rows("SELECT txid_current()").await.is_err(),
+        "the new primary is at the stop too"
+    );
+    let advice = ["wraparound: database postgres", "HINT: ", "pg_prepared_xacts"];
+    await_output(&cluster, &["doctor"], &advice).await;
+
+    conn.must("ROLLBACK PREPARED 'forgotten'").await;
+    conn.must("VACUUM stuck").await;
+    until("writes work again", HEAL, || async { conn.rows("SELECT txid_current()").await.ok() })
+        .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_failing_copy_changes_source_and_keeps_the_standby() {
+    let cluster = Cluster::start("a_failing_copy", &Options::default()).await;
+    cluster.healed().await;
+    let (primary, standbys) = (cluster.primary().await, cluster.standbys().await);
+    let (target, other) = (standbys[0], standbys[1]);
+    let add_unreadable_file = |node: &Node| {
+        let path = node.data_dir().join("unreadable.bak");
+        std::fs::write(&path, "x").expect("written");
+        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o000)).expect("chmod");
+        path
+    };
+    add_unreadable_file(primary);
+    let on_other = add_unreadable_file(other);
+    await_output(&cluster, &["doctor"], &["copy-failing", "unreadable.bak"]).await;
+
+    eprintln!("-- no member can be copied: the standby streams again with its old data");
+    let marker = target.data_dir().join("old-data");
+    std::fs::write(&marker, "").expect("written");
+    let reinit = ["reinit", target.member.as_str(), "--yes"];
+    let failed = cluster.hactl(&reinit).await;
+    let output = format!("{}{}", failed.stdout, failed.stderr);
+    assert!(failed.code != 0 && output.contains("unreadable.bak"), "{failed:?}");
+    assert!(!output.contains("kB ("), "progress lines are left out: {output}");
+    cluster.healed().await;
+    assert!(marker.exists());
+    assert_eq!(target.daemon_log().matches("pg_basebackup attempt failed").count(), 4);
+
+    eprintln!("-- only the primary cannot be copied: the other standby is");
+    std::fs::remove_file(on_other).expect("removed");
+    let copied = cluster.hactl(&reinit).await;
+    assert_eq!(copied.code, 0, "{copied:?}");
+    assert!(!marker.exists());
+    await_output(&cluster, &["history"], &[&format!("copied from {}", other.member)]).await;
+}
