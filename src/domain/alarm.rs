@@ -90,6 +90,10 @@ pub enum AlarmCode {
     AddressMissing,
     /// Backups, or the log that belongs to them, do not get to where they should.
     Backup,
+    /// A database approaches transaction ID or multixact wraparound.
+    Wraparound,
+    /// `pg_basebackup` keeps failing for this member, or would fail with this member as its source.
+    CopyFailing,
 }
 
 impl AlarmCode {
@@ -127,6 +131,8 @@ impl AlarmCode {
             AlarmCode::Credentials => "credentials",
             AlarmCode::AddressMissing => "address-missing",
             AlarmCode::Backup => "backup",
+            AlarmCode::Wraparound => "wraparound",
+            AlarmCode::CopyFailing => "copy-failing",
         }
     }
 }
@@ -138,6 +144,11 @@ const ALARMS_OF_SECOND: &[(AlarmCode, AlarmCode)] = &[
     (AlarmCode::Credentials, AlarmCode::SettingsChanged),
     (AlarmCode::AddressMissing, AlarmCode::PortTaken),
     (AlarmCode::Backup, AlarmCode::ArchiveFailing),
+];
+/// Alarm codes that came with [`Level::THIRD`], each with the older code that reports it below that level.
+const ALARMS_OF_THIRD: &[(AlarmCode, AlarmCode)] = &[
+    (AlarmCode::Wraparound, AlarmCode::SettingsChanged),
+    (AlarmCode::CopyFailing, AlarmCode::SettingsChanged),
 ];
 /// The same of notices.
 const NOTICES_OF_SECOND: &[(NoticeCode, NoticeCode)] = &[];
@@ -172,7 +183,13 @@ impl Alarm {
 
     /// The same as whoever knows this level can read it.
     pub fn as_of(&self, level: Level) -> Self {
-        let Some(code) = older(self.code, level, ALARMS_OF_SECOND) else { return self.clone() };
+        let third =
+            ALARMS_OF_THIRD.iter().find(|(new, _)| *new == self.code && level < Level::THIRD);
+        let code = third.map_or(self.code, |(_, old)| *old);
+        let code = older(code, level, ALARMS_OF_SECOND).unwrap_or(code);
+        if code == self.code {
+            return self.clone();
+        }
         // Told apart from alarms that are of that kind.
         let subject = [self.code.name(), &self.subject].join(" ").trim_end().to_owned();
         Self { code, subject, text: self.text.clone() }

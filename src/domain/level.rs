@@ -22,8 +22,10 @@ impl Level {
     pub const FIRST: Self = Self(0);
     /// What came with the first release that has levels: kinds of alarms and notices, see `alarm`.
     pub const SECOND: Self = Self(1);
+    /// Failover readiness, and the commands, events and alarms that came with it.
+    pub const THIRD: Self = Self(2);
     /// The highest that this version knows. One release has one level, however many features it adds.
-    pub const KNOWN: Self = Self::SECOND;
+    pub const KNOWN: Self = Self::THIRD;
 
     /// Whether it is the first, which is not written down: versions from before know no field for it.
     #[allow(clippy::trivially_copy_pass_by_ref)] // serde's form
