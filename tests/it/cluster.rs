@@ -53,3 +53,4 @@ mod takeovers;
 mod upgrade;
 mod upkeep;
 mod verification;
+mod witnesses;

@@ -1,0 +1,160 @@
+//! A member counts in a quorum only if it still has the WAL that was acknowledged in its name.
+
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use crate::support::{Cluster, Conn, HEAL, Node, Options, postgres_program, until};
+
+const MARKER: &str = "THE-FIRST-ROW";
+
+/// Changes one byte of the WAL record that contains [`MARKER`].
+fn damage_marked_record(node: &Node) {
+    for entry in std::fs::read_dir(node.data_dir().join("pg_wal")).expect("pg_wal") {
+        let path = entry.expect("an entry").path();
+        let content = std::fs::read(&path).unwrap_or_default();
+        // A page header can split one copy of the marker; the row has several.
+        if let Some(at) = content.windows(MARKER.len()).position(|w| w == MARKER.as_bytes()) {
+            let file = std::fs::OpenOptions::new().write(true).open(&path).expect("a segment");
+            return file.write_all_at(b"X", at as u64).expect("one byte");
+        }
+    }
+    panic!("{} does not have the record", node.member);
+}
+
+fn copy_directory(from: &Path, to: &Path) {
+    assert!(Command::new("cp").arg("-a").arg(from).arg(to).status().expect("cp").success());
+}
+
+async fn await_explanation(cluster: &Cluster, text: &str) {
+    until(&format!("explain says {text:?}"), HEAL, || async {
+        cluster.hactl(&["explain"]).await.stdout.contains(text).then_some(())
+    })
+    .await;
+}
+
+async fn count_rows(cluster: &Cluster) -> String {
+    cluster.superuser(cluster.primary().await.index).await.must("SELECT count(*) FROM t").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_failover_waits_when_acknowledged_wal_is_unreadable() {
+    let cluster = Cluster::start("damaged_wal", &Options::default()).await;
+    let primary = cluster.primary().await;
+    let [damaged, behind] = cluster.standbys().await[..] else { panic!("two standbys") };
+    let conn = cluster.superuser(primary.index).await;
+    conn.must("CREATE TABLE t (v text)").await;
+    behind.stop().await;
+    let standby = cluster.superuser(damaged.index).await;
+    standby.must("SELECT pg_wal_replay_pause()").await;
+    until("replay is paused", HEAL, || async {
+        (standby.must("SELECT pg_get_wal_replay_pause_state()").await == "paused").then_some(())
+    })
+    .await;
+    conn.must(&format!("INSERT INTO t VALUES (repeat('{MARKER}', 3))")).await;
+    conn.must("INSERT INTO t SELECT 'x' FROM generate_series(1, 49)").await;
+
+    // With two of three nodes down, the next leader has never heard any of these LSNs.
+    primary.kill_everything().await;
+    damaged.kill_everything().await;
+    damage_marked_record(damaged);
+    damaged.start();
+    behind.start();
+    await_explanation(&cluster, "cannot be replayed").await;
+    let status = cluster.leaders_status().await;
+    assert!(!status.member(&damaged.member).expect("a member").counts);
+
+    primary.start();
+    cluster.healed().await;
+    assert_eq!(count_rows(&cluster).await, "50");
+}
+
+/// Starts PostgreSQL on a copied data directory, as somebody would for a test. The cluster kills it when it is dropped.
+#[allow(clippy::zombie_processes)]
+async fn start_copy(data: &Path) -> Conn {
+    let owner = std::fs::metadata(data).expect("a copy");
+    let _ = std::fs::remove_file(data.join("postmaster.pid"));
+    let mut command = Command::new(postgres_program("postgres"));
+    command.arg("-D").arg(data).arg("-k").arg(data).args(["-p", "5599", "-c", "listen_addresses="]);
+    command.args(["-c", "logging_collector=off"]).current_dir(data);
+    command.uid(owner.uid()).gid(owner.gid()).stdin(Stdio::null()).stderr(Stdio::null());
+    command.spawn().expect("postgres");
+    let mut config = tokio_postgres::Config::new();
+    config.host_path(data).port(5599).user("postgres").dbname("postgres");
+    config.password(crate::support::SUPERUSER_PASSWORD);
+    until("the copy accepts connections", HEAL, || async { Conn::open(&config).await.ok() }).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_copy_of_a_standby_does_not_acknowledge_commits() {
+    let cluster = Cluster::start("cloned_standby", &Options::default()).await;
+    let original = cluster.standbys().await[0];
+    let member = &original.member;
+    let conn = cluster.superuser(original.index).await;
+    let conninfo = conn.must("SHOW primary_conninfo").await;
+    let slot = conn.must("SHOW primary_slot_name").await;
+    original.stop().await;
+    let data = original.data_dir().with_file_name("copy");
+    copy_directory(&original.data_dir(), &data);
+
+    eprintln!("-- a copy of the data directory has no replication identity");
+    let copy = start_copy(&data).await;
+    assert_eq!(copy.must("SHOW primary_conninfo").await, "");
+    assert_eq!(copy.must("SHOW primary_slot_name").await, "");
+
+    eprintln!("-- a copy that has it, like a cloned virtual machine, is detected");
+    copy.must(&format!("ALTER SYSTEM SET primary_slot_name = '{slot}'")).await;
+    copy.must(&format!("ALTER SYSTEM SET primary_conninfo = $q${conninfo}$q$")).await;
+    copy.must("SELECT pg_reload_conf()").await;
+    until("the copy streams", HEAL, || async {
+        (copy.must("SELECT status FROM pg_stat_wal_receiver").await == "streaming").then_some(())
+    })
+    .await;
+    original.start();
+    until("the impostor alarm is raised", HEAL, || async {
+        let history = cluster.hactl(&["history", "-n", "60"]).await.stdout;
+        history.contains(&format!("while {member} itself was not streaming")).then_some(())
+    })
+    .await;
+
+    copy.must("ALTER SYSTEM RESET primary_conninfo").await;
+    copy.must("SELECT pg_reload_conf()").await;
+    cluster.healed().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_failover_waits_when_a_member_was_reverted() {
+    // The controllers are separate, so that the leader outlives both members.
+    let options = Options { nodes: 3, witnesses: 1, apart: true, ..Options::default() };
+    let cluster = Cluster::start("reverted_member", &options).await;
+    let (primary, reverted) = (cluster.primary().await, cluster.standbys().await[0]);
+    let conn = cluster.superuser(primary.index).await;
+    conn.must("CREATE TABLE t (v text)").await;
+    reverted.stop().await;
+    let directories = [reverted.data_dir(), reverted.member_dir()];
+    let snapshot = |i: usize| cluster.dir().join(format!("snapshot{i}"));
+    for (i, directory) in directories.iter().enumerate() {
+        copy_directory(directory, &snapshot(i));
+    }
+    reverted.start();
+    cluster.healed().await;
+    conn.must("INSERT INTO t SELECT 'x' FROM generate_series(1, 50)").await;
+    // An orderly stop and start makes the member report its LSN before the revert.
+    reverted.stop().await;
+    reverted.start();
+    cluster.healed().await;
+
+    reverted.kill_everything().await;
+    primary.kill_everything().await;
+    for (i, directory) in directories.iter().enumerate() {
+        std::fs::remove_dir_all(directory).expect("the newer state");
+        std::fs::rename(snapshot(i), directory).expect("the snapshot");
+    }
+    reverted.start();
+    await_explanation(&cluster, "older than it was").await;
+
+    primary.start();
+    cluster.healed().await;
+    assert_eq!(count_rows(&cluster).await, "50");
+}
