@@ -29,6 +29,7 @@ mod hung;
 mod jobs;
 mod judging;
 mod kills;
+mod links;
 mod logs;
 mod manual;
 mod marathon;

@@ -22,6 +22,7 @@ mod raft_full;
 mod raft_group;
 mod raft_level;
 mod raft_rescue;
+mod raft_reverted;
 mod raft_store;
 mod redial;
 mod released;

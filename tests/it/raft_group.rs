@@ -52,6 +52,8 @@ pub(crate) struct Net {
     cut: Mutex<BTreeSet<(u64, String)>>,
     /// Calls by caller and method, the lost ones as well.
     calls: Mutex<BTreeMap<(u64, Method), u64>>,
+    dropped: Mutex<Option<Method>>,
+    reply_delay: Mutex<Duration>,
 }
 
 impl Net {
@@ -69,6 +71,15 @@ impl Net {
 
     pub(crate) fn calls(&self, from: u64, method: Method) -> u64 {
         self.calls.lock().unwrap().get(&(from, method)).copied().unwrap_or_default()
+    }
+
+    /// Loses all calls of this method, on every link.
+    pub(crate) fn drop_method(&self, method: Option<Method>) {
+        *self.dropped.lock().unwrap() = method;
+    }
+
+    pub(crate) fn delay_replies(&self, delay: Duration) {
+        *self.reply_delay.lock().unwrap() = delay;
     }
 
     pub(crate) fn heal(&self) {
@@ -95,7 +106,8 @@ impl Transport for Link {
     ) -> Result<Vec<u8>, TransportError> {
         *self.net.calls.lock().unwrap().entry((self.from, method)).or_default() += 1;
         let gone = || TransportError::Unreachable("nobody listens".to_owned());
-        if self.net.cut(self.from, &target.address) {
+        let dropped = *self.net.dropped.lock().unwrap() == Some(method);
+        if dropped || self.net.cut(self.from, &target.address) {
             Rt::sleep(deadline).await;
             return Err(TransportError::Timeout);
         }
@@ -108,6 +120,10 @@ impl Transport for Link {
         if self.net.cut(to, &address(self.from)) {
             Rt::sleep(deadline).await;
             return Err(TransportError::Timeout);
+        }
+        let delay = *self.net.reply_delay.lock().unwrap();
+        if !delay.is_zero() {
+            Rt::sleep(delay).await;
         }
         Ok(reply)
     }

@@ -1,0 +1,70 @@
+//! Network faults that leave most links working: slow replies, one broken link, blocked replication.
+
+use std::time::{Duration, Instant};
+
+use crate::support::{Cluster, HEAL, LongLine, Mode, Options, PrivateNetwork, until};
+
+/// Longer than the lease of these tests: a primary that cannot renew is gone by then.
+const LEASE_AND_MORE: Duration = Duration::from_secs(7);
+
+fn options() -> Options {
+    let timing = vec!["ttl_ms = 6000".to_owned(), "suspect_ms = 5000".to_owned()];
+    Options { timing, ..Options::default() }
+}
+
+#[test]
+fn a_primary_survives_slow_replies_and_a_broken_link_to_the_raft_leader() {
+    PrivateNetwork::run(3, |network| async {
+        let cluster = Cluster::start_on("slow_and_broken_links", network, &options()).await;
+        let leader = cluster.settled_leader().await.index;
+        let primary = cluster.primary().await.index;
+        let epoch = cluster.healed().await.epoch();
+        let (since, writers) = (Instant::now(), vec![cluster.writer(Mode::Held)]);
+
+        eprintln!("-- every round trip to the Raft leader takes 0.45 s");
+        let line = LongLine::lay(leader, Duration::from_millis(225), Duration::ZERO).unwrap();
+        tokio::time::sleep(LEASE_AND_MORE).await;
+        drop(line);
+        assert_eq!(cluster.healed().await.epoch(), epoch, "slow replies cost the primary");
+
+        eprintln!("-- the link between the primary and the Raft leader is cut");
+        let leader = cluster.settled_leader().await.index;
+        cluster.network().cut(primary, leader);
+        tokio::time::sleep(LEASE_AND_MORE).await;
+        cluster.rows_flow(20).await;
+        let during = cluster.leaders_status().await;
+        assert_eq!(during.epoch(), epoch, "one broken link cost the primary: {during:?}");
+        assert!(!during.is_closed(), "{during:?}");
+        cluster.network().heal(primary);
+        cluster.judge(writers, since).await;
+    });
+}
+
+#[test]
+fn a_primary_that_no_standby_can_reach_is_replaced() {
+    PrivateNetwork::run(3, |network| async {
+        let cluster = Cluster::start_on("replication_blocked", network, &options()).await;
+        let (since, writers) = (Instant::now(), vec![cluster.writer(Mode::Fresh)]);
+        cluster.rows_flow(20).await;
+        let epoch = cluster.healed().await.epoch();
+        let old = cluster.primary().await;
+        for standby in cluster.standbys().await {
+            // A reset ends the stream at once. Dropped packets only add the replication timeout.
+            let (host, port) = (&standby.host, old.sql().port);
+            let rule = format!(
+                "-A INPUT -s {host} -p tcp --dport {port} -j REJECT --reject-with tcp-reset"
+            );
+            cluster.network().filter(old.index, &rule).unwrap();
+        }
+        let after = cluster.new_epoch(epoch).await;
+        assert_ne!(after.primary(), Some(old.member.clone()));
+        cluster.rows_flow(20).await;
+        until("the history gives the reason", HEAL, || async {
+            let history = cluster.hactl(&["history"]).await.stdout;
+            history.contains("standbys could not connect").then_some(())
+        })
+        .await;
+        cluster.network().heal(old.index);
+        cluster.judge(writers, since).await;
+    });
+}

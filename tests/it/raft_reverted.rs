@@ -1,0 +1,90 @@
+//! Controllers whose store is reverted to a snapshot, and groups whose replies are slow.
+
+use std::time::Duration;
+
+use quorate::raft::{AsyncRuntime, Method};
+
+use crate::raft_group::{Group, Rt, SHORT, add, count, run, until};
+
+/// Starts a group and returns it with its leader and its two followers.
+async fn group() -> (Group, [u64; 3]) {
+    let mut group = Group::new(3);
+    group.start(&[1, 2, 3]).await;
+    group.add(&[1, 2, 3]).await;
+    group.all_have(1).await;
+    let leader = group.leader(&[1, 2, 3]).await;
+    (group, [leader, leader % 3 + 1, (leader + 1) % 3 + 1])
+}
+
+#[test]
+fn a_reverted_follower_receives_the_log_again() {
+    run(async {
+        let (mut group, [leader, reverted, other]) = group().await;
+        let snapshot = group.stores[&reverted].crash(usize::MAX);
+        group.add(&[1, 2, 3]).await;
+        let entries = group.add(&[1, 2, 3]).await;
+        group.all_have(entries).await;
+
+        group.stop(reverted).await;
+        group.stores.insert(reverted, snapshot);
+        group.start(&[reverted]).await;
+        group.all_have(entries).await;
+
+        // It is part of the majority again.
+        group.stop(other).await;
+        assert_eq!(group.add(&[leader, reverted]).await, entries + 1);
+    });
+}
+
+#[test]
+fn a_reverted_follower_elects_nobody_who_lacks_what_it_forgot() {
+    run(async {
+        let (mut group, [leader, reverted, behind]) = group().await;
+        let snapshot = group.stores[&reverted].crash(usize::MAX);
+        group.net.isolate(behind, [leader, reverted]);
+        let entries = group.add(&[leader, reverted]).await;
+        until("both have the entry", || count(&group.nodes[&leader]) == entries).await;
+        group.stop(reverted).await;
+        group.stores.insert(reverted, snapshot);
+
+        // The leader answers the reverted node but cannot send to it, so the entry stays forgotten.
+        group.net.drop_method(Some(Method::Append));
+        let asked = group.net.calls(reverted, Method::PreVote);
+        group.start(&[reverted]).await;
+        Rt::sleep(Duration::from_secs(1)).await;
+        group.net.heal();
+        group.net.isolate(leader, [reverted, behind]);
+        let rounds = group.net.calls(behind, Method::PreVote);
+        until("elections are attempted", || {
+            group.net.calls(behind, Method::PreVote) >= rounds + 6
+                || [reverted, behind].iter().any(|id| group.nodes[id].role().get().is_leader)
+        })
+        .await;
+        assert!(!group.nodes[&behind].role().get().is_leader);
+        assert_eq!(group.net.calls(reverted, Method::PreVote), asked, "it ran for election");
+
+        group.net.drop_method(None);
+        group.net.heal();
+        group.all_have(entries).await;
+    });
+}
+
+#[test]
+fn a_leader_commits_and_passes_barriers_with_slow_replies() {
+    run(async {
+        let (group, _) = group().await;
+        // An overloaded machine may elect another leader, and elections need fast replies.
+        loop {
+            group.net.delay_replies(Duration::ZERO);
+            let leader = &group.nodes[&group.leader(&[1, 2, 3]).await];
+            group.net.delay_replies(Duration::from_millis(450));
+            // Longer than a leader stays active without acknowledgements.
+            Rt::sleep(Duration::from_millis(2500)).await;
+            let committed = leader.propose(add(), SHORT).await.is_ok();
+            if committed && leader.read_barrier(SHORT).await.is_ok() {
+                assert!(leader.successors(10).is_empty(), "a slow peer cannot win an election");
+                break;
+            }
+        }
+    });
+}
