@@ -92,6 +92,14 @@ fn list(silent: &[Silence]) -> String {
     each.join(", ")
 }
 
+/// A configuration with the flags that older servers omit when they are false.
+fn with_flags(spec: &Option<v1::ClusterSpec>) -> Option<v1::ClusterSpec> {
+    let mut spec = spec.clone()?;
+    spec.encryption_required.get_or_insert(false);
+    spec.early_takeover.get_or_insert(false);
+    Some(spec)
+}
+
 /// Whether a call may be made again after an unclear answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Nature {
@@ -408,7 +416,7 @@ impl Client {
         };
         let call = |mut c: Connection, asked| async move { c.get_spec(asked).await };
         match self.ask(true, &asked, call).await {
-            Ok(found) if found.spec == request.spec => {
+            Ok(found) if with_flags(&found.spec) == with_flags(&request.spec) => {
                 Ok(v1::UpdateSpecResponse { revision: found.revision, changes: Vec::new() })
             }
             // Not to find it proves nothing: it may still happen.

@@ -32,6 +32,7 @@ mod request;
 mod service;
 mod source;
 mod spec;
+mod spec_presence;
 mod status;
 mod timer;
 mod watch;

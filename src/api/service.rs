@@ -335,8 +335,9 @@ impl ControlPlane for Api {
 
     async fn update_spec(
         &self,
-        request: Request<v1::UpdateSpecRequest>,
+        mut request: Request<v1::UpdateSpecRequest>,
     ) -> Result<Response<v1::UpdateSpecResponse>, Status> {
+        super::spec_presence::restore_omitted_flags(&mut request);
         Ok(Response::new(self.operations.update_spec(request.into_inner()).await?))
     }
 

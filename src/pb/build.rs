@@ -41,6 +41,13 @@ fn main() -> Result<(), Box<dyn Error>> {
             }
         }
     }
+    // Older servers omit these when they are false, and the JSON output has always had a Boolean.
+    for flag in ["encryption_required", "early_takeover"] {
+        builder = builder.field_attribute(
+            format!(".{PUBLIC}.ClusterSpec.{flag}"),
+            "#[serde(serialize_with = \"crate::text::absent_as_false\")]",
+        );
+    }
     builder.compile_fds(descriptors)?;
     Ok(())
 }

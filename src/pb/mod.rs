@@ -84,6 +84,11 @@ pub mod text {
         proxy_outcome: ProxyOutcome, "PROXY_OUTCOME_";
     }
 
+    /// Writes an optional flag as a Boolean.
+    pub fn absent_as_false<S: Serializer>(flag: &Option<bool>, out: S) -> Result<S::Ok, S::Error> {
+        out.serialize_bool(flag.unwrap_or(false))
+    }
+
     /// The text of an enum's number.
     pub fn of<E: Text>(value: i32) -> String {
         let Ok(known) = E::try_from(value) else { return format!("unknown-{value}") };

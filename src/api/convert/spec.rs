@@ -46,8 +46,8 @@ pub fn spec(spec: &ClusterSpec) -> v1::ClusterSpec {
         crash_failovers_max: spec.crash_failovers_max,
         crash_window_ms: spec.crash_window_ms,
         failsafe: spec.failsafe,
-        early_takeover: spec.early_takeover,
-        encryption_required: spec.encryption_required,
+        early_takeover: Some(spec.early_takeover),
+        encryption_required: Some(spec.encryption_required),
         parameters: spec.parameters.iter().map(parameter).collect(),
         hba: spec.hba.clone(),
         ident: spec.ident.clone(),
@@ -56,8 +56,8 @@ pub fn spec(spec: &ClusterSpec) -> v1::ClusterSpec {
     }
 }
 
-/// The specification that a caller asks for; what never changes is that of `now`. An error names
-/// the field, its value, and what is wrong.
+/// The configuration that a caller asks for. Immutable options, and optional fields that an older client does not
+/// send, keep their values from `now`. An error names the field, its value, and what is wrong.
 pub fn spec_from(
     asked: v1::ClusterSpec,
     now: &ClusterSpec,
@@ -103,8 +103,8 @@ pub fn spec_from(
         crash_failovers_max: asked.crash_failovers_max,
         crash_window_ms: asked.crash_window_ms,
         failsafe: asked.failsafe,
-        early_takeover: asked.early_takeover,
-        encryption_required: asked.encryption_required,
+        early_takeover: asked.early_takeover.unwrap_or(now.early_takeover),
+        encryption_required: asked.encryption_required.unwrap_or(now.encryption_required),
         parameters,
         hba: asked.hba,
         ident: asked.ident,
