@@ -6,6 +6,7 @@ use clap::{Args, Subcommand};
 
 use super::Context;
 use super::centre::{self, DemoteArgs, PromoteArgs};
+use super::config_file;
 use super::confirm::Consent;
 use super::failure::{Failure, REFUSED};
 use super::operate::{refuse_on, report_checks, requested_by};
@@ -121,8 +122,9 @@ fn rows(answer: &v1::ListClustersResponse) -> Vec<Vec<Text>> {
 }
 
 async fn create(mut context: Context, args: &CreateArgs) -> Result<(), Failure> {
-    let specification = std::fs::read_to_string(&args.file)
-        .map_err(|e| Failure::Usage(format!("{}: {e}", args.file.display())))?;
+    let specification = config_file::read(&args.file)?;
+    // To the API an empty document means "as before the removal", which a failed export must not ask for.
+    config_file::parse(&specification)?;
     let request = v1::CreateClusterRequest {
         cluster: args.name.clone(),
         specification,

@@ -4,14 +4,15 @@
 //! revision that was read.
 
 use std::collections::BTreeSet;
-use std::io::{self, Read, Write};
+use std::io::Write;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use toml::Table;
 
 use super::Context;
-use super::config_document::{self as document, parse, set, unset};
+use super::config_document::{self as document, set, unset};
+use super::config_file::{parse, read, with_end_marker};
 use super::config_taken::taken;
 use super::confirm::Consent;
 use super::failure::Failure;
@@ -19,9 +20,6 @@ use super::operate::requested_by;
 use super::output::{self, Format, time};
 use super::table::{Column, Screen, Text, render};
 use crate::pb::v1;
-
-/// Most bytes of a document that is read.
-const DOCUMENT_BYTES_MAX: u64 = 1 << 20;
 
 /// Arguments of `hactl config`.
 #[derive(Debug, Args)]
@@ -67,6 +65,9 @@ struct ChangeArgs {
     /// Return as soon as the change is agreed on, before the members have taken it
     #[arg(long)]
     no_wait: bool,
+    /// Allow removing the last hba rule. Password logins are then accepted from every address
+    #[arg(long)]
+    allow_empty_hba: bool,
 }
 
 #[derive(Debug, Args)]
@@ -166,7 +167,7 @@ async fn show(mut context: Context, args: &ShowArgs) -> Result<(), Failure> {
     } else {
         text.push_str(&format!("# in force is revision {}\n", answer.current_revision));
     }
-    output::line(text + document::text(&answer)?.trim_end())
+    output::line(text + with_end_marker(&document::text(&answer)?).trim_end())
 }
 
 /// What keeps members from having all of it.
@@ -254,6 +255,14 @@ async fn change(
     }
     let members: BTreeSet<String> = known.members.iter().map(|m| m.member.clone()).collect();
     let spec = document::read(table, &known.cluster, &members)?;
+    let has_rules = known.spec.as_ref().is_some_and(|current| !current.hba.is_empty());
+    if has_rules && spec.hba.is_empty() && !args.allow_empty_hba {
+        return Err(Failure::Usage(format!(
+            "this change removes every hba rule of cluster {}, which would then accept password \
+             logins from every address. Nothing was changed. Keep a rule, or add --allow-empty-hba",
+            known.cluster
+        )));
+    }
     let request = v1::UpdateSpecRequest {
         cluster: known.cluster.clone(),
         expect_revision: known.current_revision,
@@ -297,20 +306,6 @@ fn diff(changes: &[v1::SpecChange]) -> String {
         }
     }
     out.trim_end().to_owned()
-}
-
-fn read(path: &PathBuf) -> Result<String, Failure> {
-    let mut text = String::new();
-    let read = if path.as_os_str() == "-" {
-        io::stdin().lock().take(DOCUMENT_BYTES_MAX).read_to_string(&mut text)
-    } else {
-        std::fs::File::open(path)
-            .and_then(|file| file.take(DOCUMENT_BYTES_MAX).read_to_string(&mut text))
-    };
-    match read {
-        Ok(_) => Ok(text),
-        Err(e) => Err(Failure::Usage(format!("{}: {e}", path.display()))),
-    }
 }
 
 /// What an editor makes of a text.

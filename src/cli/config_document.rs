@@ -83,6 +83,9 @@ fn place<'a, 'k>(table: &'a mut Table, key: &'k str) -> Result<(&'a mut Table, &
             let inner = inner.ok_or_else(|| Failure::Usage("parameters is no table".to_owned()))?;
             Ok((inner, name))
         }
+        Some(("timing", _)) => {
+            Err(Failure::Usage(format!("{key} never changes after the cluster is created")))
+        }
         Some(_) => Err(Failure::Usage(format!(
             "{key}: only parameters have parts; write parameters.NAME, or edit the rest with \
              `hactl config edit`"
@@ -116,15 +119,6 @@ pub(super) fn unset(table: &mut Table, key: &str) -> Result<(), Failure> {
         near => format!("did you mean {near}?"),
     };
     Err(Failure::Usage(format!("{key} is not set; {hint}")))
-}
-
-pub(super) fn parse(text: &str) -> Result<Table, Failure> {
-    text.parse().map_err(|e: toml::de::Error| {
-        let at = e.span().map_or(0, |span| span.start);
-        let line = text.get(..at).unwrap_or_default().matches('\n').count() + 1;
-        let what = e.message().trim().replace('\n', ", ");
-        Failure::Usage(format!("line {line} of the document is not valid TOML: {what}"))
-    })
 }
 
 #[cfg(test)]
@@ -186,11 +180,5 @@ mod tests {
     fn a_key_that_is_nearly_right_is_named() {
         let Err(Failure::Usage(told)) = full("writequorum") else { panic!() };
         assert!(told.contains("not a known key; did you mean write_quorum?"), "{told}");
-    }
-
-    #[test]
-    fn a_syntax_error_names_its_line() {
-        let Err(Failure::Usage(told)) = parse("a = 1\nb = ") else { panic!() };
-        assert!(told.starts_with("line 2 "), "{told}");
     }
 }

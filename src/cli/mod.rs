@@ -13,6 +13,7 @@ mod clients;
 mod clusters;
 mod config;
 mod config_document;
+mod config_file;
 mod config_taken;
 mod confirm;
 mod connect;

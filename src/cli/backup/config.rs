@@ -82,6 +82,7 @@ pub(super) async fn run(
     for Version { saved_unix_ms, control_plane, revision, configuration } in &versions {
         let (at, body) =
             (output::time(*saved_unix_ms), toml::to_string_pretty(configuration).map_err(failed)?);
+        let body = crate::cli::config_file::with_end_marker(&body);
         texts.push(format!("# cluster {cluster}, revision {revision} of control plane {control_plane}, stored {at}\n{body}"));
     }
     output::value(format, &Versions { cluster, system, versions }, || texts.join("\n"))

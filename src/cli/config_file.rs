@@ -1,0 +1,107 @@
+//! Reads configuration documents, and refuses those that are empty or truncated.
+//!
+//! Every option has a default, so any prefix of a document is a valid document that removes the rest. `hactl config
+//! show` therefore announces an end marker in its first lines.
+
+use std::io::{self, Read};
+use std::path::Path;
+
+use toml::Table;
+
+use super::failure::Failure;
+
+const DOCUMENT_BYTES_MAX: u64 = 1 << 20;
+const ANNOUNCEMENT: &str = "# A complete copy has the line \"end of configuration\".";
+const END_MARKER: &str = "# end of configuration";
+
+/// Encloses a document in the comments by which [`parse`] detects truncation.
+pub(super) fn with_end_marker(document: &str) -> String {
+    format!("{ANNOUNCEMENT}\n{}\n{END_MARKER}\n", document.trim_end())
+}
+
+/// Reads a file, or standard input for `-`.
+pub(super) fn read(path: &Path) -> Result<String, Failure> {
+    let text = match path.as_os_str() == "-" {
+        true => read_text(io::stdin().lock()),
+        false => std::fs::File::open(path).and_then(read_text),
+    };
+    text.map_err(|error| Failure::Usage(format!("{}: {error}", path.display())))
+}
+
+fn read_text(input: impl Read) -> io::Result<String> {
+    let mut bytes = Vec::new();
+    if input.take(DOCUMENT_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > DOCUMENT_BYTES_MAX {
+        return Err(io::Error::other("the document is larger than 1 MiB"));
+    }
+    // UTF-16 without a byte order mark is valid UTF-8, with zeros in it.
+    let text = String::from_utf8(bytes).ok().filter(|text| !text.contains('\0'));
+    text.ok_or_else(|| io::Error::other("the document is not UTF-8 text; save it as UTF-8"))
+}
+
+/// Parses a complete document.
+pub(super) fn parse(text: &str) -> Result<Table, Failure> {
+    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
+    let has = |wanted: &str| text.lines().any(|line| line.trim() == wanted);
+    if has(ANNOUNCEMENT) && !has(END_MARKER) {
+        return Err(Failure::Usage(format!(
+            "the document is truncated: it lacks the line \"{END_MARKER}\". Nothing was changed. \
+             If you removed the end on purpose, add that line again"
+        )));
+    }
+    let table: Table = text.parse().map_err(|e: toml::de::Error| {
+        let at = e.span().map_or(0, |span| span.start);
+        let line = text.get(..at).unwrap_or_default().matches('\n').count() + 1;
+        let what = e.message().trim().replace('\n', ", ");
+        Failure::Usage(format!("line {line} of the document is not valid TOML: {what}"))
+    })?;
+    if table.values().all(|value| value.as_table().is_some_and(Table::is_empty)) {
+        let message = "the document is empty: it sets no option. Nothing was changed. \
+                       `hactl config show` prints a complete one";
+        return Err(Failure::Usage(message.to_owned()));
+    }
+    Ok(table)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DOCUMENT: &str =
+        "write_quorum = 12\nhba = [\"local all all peer\"]\n\n[parameters]\njit = \"off\"\n";
+
+    fn error(text: &str) -> String {
+        let Err(Failure::Usage(message)) = parse(text) else { panic!("{text:?} is accepted") };
+        message
+    }
+
+    #[test]
+    fn no_prefix_of_a_shown_document_is_accepted() {
+        let shown = format!("# cluster main, revision 2\n{}", with_end_marker(DOCUMENT));
+        for length in 0..shown.trim_end().len() {
+            let message = error(&shown[..length]);
+            assert!(message.contains("is empty") || message.contains("is truncated"), "{message}");
+        }
+        for complete in [shown.clone(), format!("\u{feff}{}", shown.replace('\n', "\r\n"))] {
+            assert_eq!(parse(&complete).unwrap(), parse(DOCUMENT).unwrap());
+        }
+    }
+
+    #[test]
+    fn a_document_without_options_is_empty() {
+        for text in ["", " \r\n", "\u{feff}", "# rendering failed\n", "[parameters]\n"] {
+            assert!(error(text).contains("is empty"), "{text:?}");
+        }
+    }
+
+    #[test]
+    fn a_syntax_error_names_its_line() {
+        assert!(error("a = 1\nb = ").starts_with("line 2 "));
+    }
+
+    #[test]
+    fn oversized_input_and_other_encodings_are_refused() {
+        let error = |input: &[u8]| read_text(input).unwrap_err().to_string();
+        assert!(error(&vec![b'\n'; (1 << 20) + 1]).contains("larger than 1 MiB"));
+        assert!(error(b"\xff\xfea\0").contains("not UTF-8") && error(b"a\0").contains("not UTF-8"));
+    }
+}
