@@ -106,6 +106,12 @@ impl Catalogue {
     pub fn check(&self, name: &str, value: &str) -> Result<(), Problem> {
         let lower = name.to_ascii_lowercase();
         let Some(entry) = self.entries.get(&lower) else {
+            if let Some(hint) = crate::specification::patroni_equivalent(&lower) {
+                return Err(problem(
+                    "is an option of Patroni, not a parameter of PostgreSQL",
+                    hint,
+                ));
+            }
             if lower.contains('.') {
                 return Ok(());
             }

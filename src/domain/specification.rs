@@ -7,7 +7,9 @@
 pub mod access;
 mod keys;
 mod objects;
+mod patroni;
 mod problems;
+mod secrets;
 mod settings;
 mod stored;
 
@@ -16,7 +18,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 pub use keys::{Form, KEYS, Key};
+pub use patroni::patroni_equivalent;
 pub use problems::{KILL_MARGIN_MS_MIN, Problem, entries, problems, refused_change, unsound};
+pub use secrets::{NOT_SHOWN, is_secret_name, may_be_secret, shown_value, without_options};
 pub use settings::{
     FORMER, OWNED, OwnedSetting, former_reason, former_value, is_setting_name, owned_reason,
 };
@@ -38,28 +42,6 @@ pub const PENDING_MAX: usize = 16;
 pub const SPEC_BYTES_MAX: usize = 64 * 1024;
 /// Most roles, and most databases, that a specification names.
 pub const OBJECTS_MAX: usize = 100;
-
-/// Parts of the names of settings whose values may be secrets. `apply` leaves all but the last out
-/// of histories: controllers of the first release do not know it, and have to write the same.
-const SECRET: [&str; 7] =
-    ["password", "passphrase", "secret", "token", "conninfo", "_command", "passwd"];
-
-/// Whether the value of what has this name may be a secret. The path of a file is none.
-pub fn may_be_secret(name: &str) -> bool {
-    !name.to_ascii_lowercase().ends_with("_file") && names_secret(name, &SECRET)
-}
-
-fn names_secret(name: &str, words: &[&str]) -> bool {
-    let name = name.to_ascii_lowercase();
-    words.iter().any(|word| name.contains(word))
-}
-
-/// A line of `pg_hba.conf` without the options of its method, such as ldapbindpasswd: they come last
-/// and have the form name=value.
-pub fn without_options(line: &str) -> String {
-    let kept: Vec<&str> = line.split_whitespace().take_while(|f| !f.contains('=')).collect();
-    kept.join(" ")
-}
 
 /// A database that has to exist.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -129,18 +111,18 @@ impl SpecChange {
 
     /// The same as it is kept in histories: bounded, and without what can hold a password.
     pub fn for_history(&self) -> Self {
-        self.without_secrets(SECRET.split_last().map_or(&SECRET, |(_, before)| before))
+        self.without_secrets(secrets::is_hidden_in_stored_history)
     }
 
     /// The same as people are shown it.
     pub fn shown(&self) -> Self {
-        self.without_secrets(&SECRET)
+        self.without_secrets(may_be_secret)
     }
 
-    fn without_secrets(&self, words: &[&str]) -> Self {
+    fn without_secrets(&self, is_hidden: fn(&str) -> bool) -> Self {
         let harmless = |text: &String| match self.key.as_str() {
             "hba" => bounded(&without_options(text)),
-            key if names_secret(key, words) => "(not shown)".to_owned(),
+            key if is_hidden(key) => NOT_SHOWN.to_owned(),
             _ => bounded(text),
         };
         let text = |text: &Option<String>| text.as_ref().map(harmless);
@@ -160,6 +142,13 @@ pub struct PendingSetting {
     /// What has to be done first; empty where a restart is all.
     #[serde(default)]
     pub first: String,
+}
+
+impl PendingSetting {
+    /// The running and the wanted value, as everybody may see them.
+    pub fn shown_values(&self) -> (&str, &str) {
+        (shown_value(&self.name, &self.running), shown_value(&self.name, &self.wanted))
+    }
 }
 
 /// A revision that PostgreSQL does not run with.

@@ -152,7 +152,10 @@ impl PgDatabase {
 
     fn settings_alarms(&self, report: &SettingsReport, duty: &UpkeepDuty) -> Vec<Alarm> {
         let mut alarms: Vec<Alarm> = held_alarms(report).collect();
-        let one = |p: &PendingSetting| format!("{} from {} to {}", p.name, p.running, p.wanted);
+        let one = |p: &PendingSetting| {
+            let (running, wanted) = p.shown_values();
+            format!("{} from {running} to {wanted}", p.name)
+        };
         // For the others a restart is not what helps.
         let waits = report.pending.iter().filter(|p| p.first.is_empty());
         let names: Vec<String> = waits.map(one).collect();

@@ -143,10 +143,11 @@ pub fn spec_revision(revision: &SpecRevision) -> v1::SpecRevision {
 }
 
 pub(super) fn pending(pending: &PendingSetting) -> v1::PendingSetting {
+    let (running, wanted) = pending.shown_values();
     v1::PendingSetting {
         name: pending.name.clone(),
-        running: pending.running.clone(),
-        wanted: pending.wanted.clone(),
+        running: running.to_owned(),
+        wanted: wanted.to_owned(),
         first: pending.first.clone(),
     }
 }

@@ -4,7 +4,7 @@
 //! looks like one by its name or its form; and of PostgreSQL's log nothing is kept that a user may have
 //! written, since no rule can tell what in a statement is a secret.
 
-use crate::domain::specification::may_be_secret;
+use crate::domain::specification::{is_secret_name, may_be_secret};
 use crate::pb::v1;
 
 /// Stands in the place of a secret.
@@ -15,9 +15,6 @@ const LEFT_OUT: &str = "(left out)";
 const KNOWN_CHARS_MIN: usize = 6;
 /// So many hexadecimal digits in a row are a digest or a key. Names of files of the WAL have 24.
 const DIGITS_MIN: usize = 32;
-/// Parts of names whose values are secrets.
-const NAMES: [&str; 8] =
-    ["password", "passwd", "passphrase", "secret", "token", "apikey", "api_key", "access_key"];
 /// Words that a secret follows.
 const BEFORE: [&str; 2] = ["bearer", "--key"];
 /// Kinds of lines in PostgreSQL's log that hold what users have written.
@@ -209,7 +206,7 @@ fn named(line: &str) -> String {
         out.push_str(word);
         rest = after;
         let name = word.to_ascii_lowercase();
-        let names = NAMES.iter().any(|part| name.contains(part)) && !name.ends_with("file");
+        let names = is_secret_name(&name);
         let hidden = match word {
             _ if BEFORE.contains(&name.as_str()) => value(after, Between::Blank),
             _ if names && name.starts_with("--") => value(after, Between::Blank),

@@ -1,0 +1,34 @@
+//! Options of Patroni's dynamic configuration, which operators type out of habit.
+//!
+//! PostgreSQL accepts any name with a dot as a parameter of an extension, so these would otherwise be stored and have no
+//! effect.
+
+/// What to use instead, if `name` is an option of Patroni.
+pub fn patroni_equivalent(name: &str) -> Option<String> {
+    if let Some(parameter) = name.strip_prefix("postgresql.parameters.") {
+        return Some(format!("set {parameter} without the prefix"));
+    }
+    let hint = match name {
+        "postgresql.pg_hba" => "set hba",
+        "postgresql.pg_ident" => "set ident",
+        "postgresql.use_pg_rewind" | "postgresql.use_slots" => {
+            "leave it out: pg_rewind and replication slots are always used"
+        }
+        "ttl" | "loop_wait" | "retry_timeout" => {
+            "leave it out: lease times are fixed by [timing] when the cluster is created"
+        }
+        "maximum_lag_on_failover" => "set max_lag_bytes",
+        "synchronous_mode" => "set synchronous",
+        "synchronous_mode_strict" => "set write_quorum_min",
+        "synchronous_node_count" => "set write_quorum",
+        "failsafe_mode" => "set failsafe",
+        "member_slots_ttl" => "set slot_ttl_ms",
+        _ => match name.split_once('.')?.0 {
+            "postgresql" | "bootstrap" | "standby_cluster" | "slots" | "tags" | "restapi" => {
+                "leave it out; `hactl config show` lists the options of a cluster"
+            }
+            _ => return None,
+        },
+    };
+    Some(hint.to_owned())
+}

@@ -1,0 +1,73 @@
+//! The names of settings that hold secrets, for everything that shows settings: history, status, HTTP and reports.
+
+/// Replaces a value that may be a secret.
+pub const NOT_SHOWN: &str = "(not shown)";
+
+/// Parts of names whose values are secrets.
+const SECRET_PARTS: [&str; 8] =
+    ["password", "passwd", "passphrase", "secret", "token", "apikey", "api_key", "access_key"];
+/// Endings of names whose values are secrets.
+const SECRET_ENDINGS: [&str; 2] = ["_key", ".key"];
+/// Parts of names whose values can contain a secret among other text.
+const CONTAINER_PARTS: [&str; 2] = ["conninfo", "_command"];
+
+/// The names that `apply` keeps out of the stored history. Never change it: controllers of all releases must compute
+/// the same state.
+const STORED_HISTORY_PARTS: [&str; 6] =
+    ["password", "passphrase", "secret", "token", "conninfo", "_command"];
+
+/// Whether the whole value of this name is a secret. The path of a file is not.
+pub fn is_secret_name(name: &str) -> bool {
+    let name = name.to_ascii_lowercase().replace('-', "_");
+    let is_path = name.ends_with("file");
+    !is_path && (contains(&name, &SECRET_PARTS) || SECRET_ENDINGS.iter().any(|e| name.ends_with(e)))
+}
+
+/// Whether the value of this name is a secret or can contain one.
+pub fn may_be_secret(name: &str) -> bool {
+    is_secret_name(name) || (contains(name, &CONTAINER_PARTS) && !name.ends_with("_file"))
+}
+
+/// The value of a setting as everybody may see it.
+pub fn shown_value<'a>(name: &str, value: &'a str) -> &'a str {
+    if may_be_secret(name) { NOT_SHOWN } else { value }
+}
+
+/// A line of `pg_hba.conf` without the options of its method, such as `ldapbindpasswd`. They come last and have the
+/// form `name=value`.
+pub fn without_options(line: &str) -> String {
+    let kept: Vec<&str> = line.split_whitespace().take_while(|f| !f.contains('=')).collect();
+    kept.join(" ")
+}
+
+pub(super) fn is_hidden_in_stored_history(name: &str) -> bool {
+    contains(name, &STORED_HISTORY_PARTS)
+}
+
+fn contains(name: &str, parts: &[&str]) -> bool {
+    let name = name.to_ascii_lowercase();
+    parts.iter().any(|part| name.contains(part))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::SpecChange;
+    use super::*;
+
+    #[test]
+    fn secrets_are_hidden_where_they_are_shown_and_the_stored_history_is_unchanged() {
+        for name in ["ai.api_key", "S3.Access_Key", "ai.apikey", "app.signing_key", "app.key"] {
+            let change = SpecChange::new(format!("parameters.{name}"), Some("one"), Some("two"));
+            assert_eq!(change.for_history(), change, "{name}");
+            let shown = change.for_history().shown();
+            assert_eq!([shown.old, shown.new].map(Option::unwrap), [NOT_SHOWN; 2], "{name}");
+            assert!(is_secret_name(name), "{name}");
+        }
+        for part in STORED_HISTORY_PARTS {
+            assert!(may_be_secret(&format!("x{part}")), "{part}");
+        }
+        for name in ["work_mem", "ssl_key_file", "krb_server_keyfile", "password_file", "key"] {
+            assert_eq!(shown_value(name, "value"), "value", "{name}");
+        }
+    }
+}
