@@ -139,7 +139,7 @@ impl JoinFile {
             }
         }
         NodeName::new(join.node.name.as_str()).map_err(|e| field("node.name", e.to_string()))?;
-        NodeName::new(join.control_plane.as_str())
+        crate::domain::types::ControlPlaneName::new(join.control_plane.as_str())
             .map_err(|e| field("control_plane", e.to_string()))?;
         let all = join.controller.iter().map(|c| &c.address).chain([&join.node.address]);
         for address in all {

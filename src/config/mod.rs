@@ -30,6 +30,7 @@ mod stream;
 #[cfg(test)]
 mod tests;
 mod timing;
+mod units;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};

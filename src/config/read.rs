@@ -17,7 +17,7 @@ use super::{
 };
 use crate::domain::lease::Timing;
 use crate::domain::state::ClusterSpec;
-use crate::domain::types::{ClusterName, MemberName, NodeName};
+use crate::domain::types::{ClusterName, ControlPlaneName, MemberName, NodeName};
 
 /// Reads the whole file. All problems come back at once.
 pub(super) fn config(table: Table, file: &Path) -> Result<Config, Vec<Problem>> {
@@ -25,8 +25,7 @@ pub(super) fn config(table: Table, file: &Path) -> Result<Config, Vec<Problem>> 
     let mut problems = Vec::new();
     let mut root = Section::new("", table);
 
-    // The rule for names of nodes serves for the name of the control plane too.
-    let control_plane = root.required::<NodeName>("control_plane", "\"demo\"");
+    let control_plane = root.required::<ControlPlaneName>("control_plane", "\"demo\"");
     let secret_file = root.required_path("secret_file", "\"/etc/quorate/secret\"", base);
     let tls = root.has("tls").then(|| root.table("tls"));
     let node = root.table("node");
@@ -222,7 +221,7 @@ fn read_controller(mut s: Section, problems: &mut Vec<Problem>) -> Option<Contro
     }
     let id = s.number("id", 1..=i64::MAX as u64);
     if id.is_none() && s.is_clean() {
-        s.refuse("id", "", "is missing", "add id = 1, another number for every controller");
+        s.refuse("id", "", "is missing", "give every controller a number of its own, from 1 on");
     }
     let name = s.required::<NodeName>("name", "\"n1\"");
     let address = s.required::<Address>("address", "\"10.0.0.1:7400\"");

@@ -11,6 +11,7 @@ use std::str::FromStr;
 use toml::{Table, Value};
 
 use super::Problem;
+use super::units::{self, BaseUnit};
 use crate::domain::catalogue::distance;
 
 /// A table of the file, its place in it, and the keys that were asked for so far.
@@ -70,30 +71,34 @@ impl Section {
         self.table.remove(key)
     }
 
-    fn wrong_type(&mut self, key: &str, value: &Value, wanted: &str, example: &str) {
+    /// A hint repeats the operator's value in the right form, or proposes none: people paste what it says.
+    fn wrong_type(&mut self, key: &str, value: &Value, wanted: &str, hint: String) {
         let problem = format!("is {}, and {wanted} is needed", kind(value));
-        self.refuse(key, shown(value), problem, format!("write {key} = {example}"));
+        self.refuse(key, shown(value), problem, hint);
     }
 
     fn missing(&mut self, key: &str, example: &str) {
-        self.refuse(key, "", "is missing", format!("add {key} = {example}"));
+        self.refuse(key, "", "is missing", format!("add it, for example {key} = {example}"));
     }
 
     /// A text that may be left out.
     pub(super) fn text(&mut self, key: &'static str, example: &str) -> Option<String> {
         match self.take(key)? {
             Value::String(s) if s.trim().is_empty() => {
-                self.refuse(key, "\"\"", "is empty", format!("write {key} = {example}"));
+                self.refuse(key, "\"\"", "is empty", form_hint(key, example));
                 None
             }
             Value::String(s) if s.contains(|c: char| c.is_control()) => {
-                let mend = format!("write {key} = {example}");
-                self.refuse(key, "", "contains a control character", mend);
+                self.refuse(key, "", "contains a control character", "remove that character");
                 None
             }
             Value::String(s) => Some(s),
             other => {
-                self.wrong_type(key, &other, "a text", example);
+                let hint = match shown(&other) {
+                    value if value.is_empty() => form_hint(key, example),
+                    value => format!("write {key} = \"{value}\""),
+                };
+                self.wrong_type(key, &other, "a text", hint);
                 None
             }
         }
@@ -138,7 +143,11 @@ impl Section {
         match text.parse() {
             Ok(value) => Some(value),
             Err(e) => {
-                let mend = format!("write, for example, {key} = {example}");
+                let tidied = text.trim().to_ascii_lowercase();
+                let mend = match tidied.parse::<T>() {
+                    Ok(_) => format!("write {key} = {tidied:?}"),
+                    Err(_) => form_hint(key, example),
+                };
                 self.refuse(key, format!("{text:?}"), e.to_string(), mend);
                 None
             }
@@ -183,21 +192,46 @@ impl Section {
         default
     }
 
-    /// A whole number that may be left out.
+    /// A whole number that may be left out. Durations and sizes may be text with a unit.
     pub(super) fn number(&mut self, key: &'static str, range: RangeInclusive<u64>) -> Option<u64> {
         let value = self.take(key)?;
-        let Value::Integer(n) = value else {
-            self.wrong_type(key, &value, "a whole number", &range.start().to_string());
-            return None;
+        let unit = BaseUnit::of(key);
+        let converted = unit.zip(value.as_str()).and_then(|(unit, text)| unit.convert(text));
+        let bounds = format!("between {} and {}", range.start(), range.end());
+        let bounds = unit.map_or(bounds.clone(), |unit| format!("{bounds} {}", unit.name));
+        let shown = match value.as_str() {
+            Some(text) if units::split(text).is_some() => format!("{text:?}"),
+            _ => shown(&value),
         };
-        match u64::try_from(n) {
-            Ok(n) if range.contains(&n) => Some(n),
-            _ => {
-                let rule = format!("is not between {} and {}", range.start(), range.end());
-                self.refuse(key, n, rule, "choose a number in this range");
-                None
+        if converted.is_some() || value.is_integer() {
+            let number = converted.or_else(|| u64::try_from(value.as_integer()?).ok());
+            let number = number.filter(|n| range.contains(n));
+            if number.is_none() {
+                self.refuse(
+                    key,
+                    shown,
+                    format!("is not {bounds}"),
+                    "choose a number in this range",
+                );
             }
+            return number;
         }
+        let meant: Option<u64> = match &value {
+            Value::String(text) => text.trim().parse().ok(),
+            // A smaller one, such as 1.000, may have been written with a thousands separator.
+            Value::Float(x) if *x >= 1000.0 => x.to_string().parse().ok(),
+            _ => None,
+        };
+        let hint = match (meant.filter(|n| range.contains(n)), unit) {
+            (Some(n), _) => format!("write {key} = {n}"),
+            (None, None) => format!("write a whole number {bounds}"),
+            (None, Some(unit)) => format!(
+                "write a whole number {bounds}, or that amount as text with one of the units {}",
+                unit.units()
+            ),
+        };
+        self.refuse(key, shown, format!("is {}, and a whole number is needed", kind(&value)), hint);
+        None
     }
 
     /// A whole number with a default.
@@ -216,7 +250,14 @@ impl Section {
             None => default,
             Some(Value::Boolean(b)) => b,
             Some(other) => {
-                self.wrong_type(key, &other, "true or false", "true");
+                let word =
+                    other.as_str().map_or_else(|| other.to_string(), str::to_ascii_lowercase);
+                let hint = match word.trim() {
+                    "true" | "on" | "yes" | "1" => format!("write {key} = true"),
+                    "false" | "off" | "no" | "0" => format!("write {key} = false"),
+                    _ => "write true or false, without quotes".to_owned(),
+                };
+                self.wrong_type(key, &other, "true or false", hint);
                 default
             }
         }
@@ -228,7 +269,11 @@ impl Section {
             None => return Vec::new(),
             Some(Value::Array(items)) => items,
             Some(other) => {
-                self.wrong_type(key, &other, "a list of texts", example);
+                let hint = match other {
+                    Value::String(_) => format!("put the value in brackets: {key} = [\"...\"]"),
+                    _ => form_hint(key, example),
+                };
+                self.wrong_type(key, &other, "a list of texts", hint);
                 return Vec::new();
             }
         };
@@ -236,7 +281,10 @@ impl Section {
         for item in items {
             match item {
                 Value::String(s) => out.push(s),
-                other => self.wrong_type(key, &other, "a list of texts", example),
+                other => {
+                    let hint = "put each element in quotes".to_owned();
+                    self.wrong_type(key, &other, "a list of texts", hint);
+                }
             }
         }
         out
@@ -294,7 +342,8 @@ impl Section {
     pub(super) fn finish(mut self, problems: &mut Vec<Problem>) {
         let unknown: Vec<String> = self.table.keys().cloned().collect();
         for key in unknown {
-            let near = self.known.iter().find(|k| distance(k, &key) <= 2);
+            let near = self.known.iter().min_by_key(|k| distance(k, &key));
+            let near = near.filter(|k| distance(k, &key) <= 2);
             let mend = match near {
                 Some(k) => format!("write {k}, if that is meant, or remove it"),
                 None => format!("remove it; known here: {}", self.known.join(", ")),
@@ -303,6 +352,11 @@ impl Section {
         }
         problems.append(&mut self.problems);
     }
+}
+
+/// Shows the form of a value without proposing the example as the value.
+fn form_hint(key: &str, example: &str) -> String {
+    format!("give {key} your own value in the form of {example}")
 }
 
 /// Makes a path absolute: relative ones are meant from `base`; `.` and `..` are taken out as text,

@@ -189,6 +189,13 @@ fn parameters(mut s: Section, found: &mut Vec<Problem>) -> BTreeMap<String, Stri
             Value::Integer(n) => n.to_string(),
             Value::Float(x) if x.is_finite() => x.to_string(),
             Value::Boolean(b) => if *b { "on" } else { "off" }.to_owned(),
+            Value::Table(inner) if !inner.is_empty() => {
+                let name = inner.keys().next().map_or("", String::as_str);
+                let hint =
+                    format!("put a name with a dot in quotes: {:?}", format!("{key}.{name}"));
+                s.refuse(&key, "", "is a table, which no setting of PostgreSQL takes", hint);
+                continue;
+            }
             other => {
                 let problem = format!("is {}, which no setting of PostgreSQL takes", kind(other));
                 s.refuse(&key, "", problem, format!("write {key} = \"...\""));

@@ -106,6 +106,11 @@ name_type!(
 );
 
 name_type!(
+    /// Name of a control plane.
+    ControlPlaneName,
+    "control plane name"
+);
+name_type!(
     /// Name of a key, by which somebody is known to the API.
     KeyName,
     "name of a key"

@@ -8,7 +8,7 @@ fn every_refusal() {
     let table: &[(&str, &str, &str, &str)] = &[
         // Root.
         ("control_plane = \"demo\"", "", "control_plane", "is missing"),
-        ("\"demo\"", "\"De mo\"", "control_plane", "not a valid node name"),
+        ("\"demo\"", "\"De mo\"", "control_plane", "not a valid control plane name"),
         ("\"demo\"", "7", "control_plane", "is a whole number, and a text is needed"),
         ("\"demo\"", "\"\"", "control_plane", "is empty"),
         ("secret_file = \"secret\"", "", "secret_file", "is missing"),
@@ -200,7 +200,7 @@ fn every_refusal() {
             "not between 1000 and 100000",
         ),
         ("report_ms = 500", "report_ms = 2200", "timing.report_ms", "suspect_ms = 2200"),
-        ("report_ms = 500", "report_ms = \"1s\"", "timing.report_ms", "a whole number is needed"),
+        ("report_ms = 500", "report_ms = \"soon\"", "timing.report_ms", "a whole number is needed"),
         ("report_ms = 500", "tll_ms = 3000", "timing.tll_ms", "is not a known key"),
         // Clusters.
         ("name = \"main\"\nboot", "boot", "cluster[#1].name", "is missing"),
