@@ -125,7 +125,7 @@ pub(super) async fn run(mut context: Context, args: &ConfigArgs) -> Result<(), F
         }
         Verb::Edit(args) => {
             let known = current(&mut context).await?;
-            let before = document::text(&known)?;
+            let before = with_end_marker(&document::text(&known)?);
             let after = edit(&before)?;
             if after == before {
                 return output::note("nothing was changed");
