@@ -265,9 +265,11 @@ fn primary_sees_b_streaming(fake: &Fake, streaming: bool) {
     use quorate::domain::observation::Condition;
     fake.learn(|view| {
         let now = view.now;
-        let seen = &mut view.clusters.get_mut(&main_cluster()).unwrap().observations;
+        let clusters = Arc::make_mut(&mut view.clusters);
+        let seen = &mut clusters.get_mut(&main_cluster()).unwrap().observations;
         seen.last_streaming.insert(member("b"), now);
-        match &mut seen.members.get_mut(&member("a")).unwrap().report.condition {
+        match &mut Arc::make_mut(&mut seen.members.get_mut(&member("a")).unwrap().report).condition
+        {
             Condition::Primary(a) => {
                 a.standbys.get_mut(&member("b")).unwrap().streaming = streaming
             }
