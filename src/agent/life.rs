@@ -10,7 +10,7 @@ use crate::domain::specification::SettingsReport;
 use crate::domain::types::{BootTime, Epoch, GuardId, Lsn};
 
 /// Problems of a server that runs, by what they concern.
-pub(super) const OF_LIFE: &[&str] = &["handover", "lease", "maintenance", "promotion", "settings"];
+pub(super) const OF_LIFE: &[&str] = &["handover", "lease", "maintenance", "settings"];
 
 /// The PostgreSQL that runs, until it is proven that nothing of it is left. Where it leads, it does so
 /// for one epoch, which ends with it.

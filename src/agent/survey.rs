@@ -144,8 +144,11 @@ fn alarm(path: &str, space: &Space, level: Level, hint: &str) -> Option<Alarm> {
             "the member is not promoted, and PostgreSQL stops once it is full: make room",
         ),
     };
-    let text =
-        format!("the file system of {path} has {free} MiB left of {total} MiB: {what}{hint}");
+    let left = match space.scarce_inodes() {
+        Some(inodes) => format!("{} inodes left of {}", inodes.free, inodes.total),
+        None => format!("{free} MiB left of {total} MiB"),
+    };
+    let text = format!("the file system of {path} has {left}: {what}{hint}");
     Some(Alarm::about(code, path, text))
 }
 
@@ -155,7 +158,7 @@ mod tests {
 
     #[test]
     fn alarms_carry_numbers_and_the_path() {
-        let space = Space { free_bytes: 900 * MIB, total_bytes: 100 * 1024 * MIB };
+        let space = Space { free_bytes: 900 * MIB, total_bytes: 100 * 1024 * MIB, inodes: None };
         assert_eq!(alarm("/d", &space, Level::Enough, ""), None);
         let low = alarm("/d", &space, Level::Low, "; hint").unwrap();
         assert_eq!((low.code, low.subject.as_str()), (AlarmCode::SpaceLow, "/d"));

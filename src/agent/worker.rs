@@ -2,6 +2,7 @@
 
 mod adopt;
 mod archive;
+mod catch_up;
 mod course;
 mod disk_space;
 #[cfg(all(test, not(quorate_sim)))]
@@ -43,6 +44,7 @@ use crate::domain::alarm::NoticeCode;
 use crate::domain::desired::{Desired, desired_on};
 use crate::domain::generation::Generation;
 use crate::domain::observation::Data;
+use crate::domain::readiness::PROMOTION_FAILED;
 use crate::domain::reconcile::{Action, EndReason, Process, reconcile};
 use crate::domain::record::MemberRecord;
 use crate::domain::state::{ClusterState, Phase, Stage};
@@ -143,6 +145,8 @@ struct Worker<RT, T, D, C> {
     /// How many promotions in a row the operator's program has declined, and until when none is accepted.
     declined: u32,
     accept_at: BootTime,
+    /// When a catch-up that failed may be tried again.
+    catch_up_at: BootTime,
     /// When it is written down again how far the data is, and where parts of it lie.
     reached_at: BootTime,
     parts_at: BootTime,
@@ -245,6 +249,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             wish: None,
             declined: 0,
             accept_at: BootTime::default(),
+            catch_up_at: BootTime::default(),
             reached_at: BootTime::default(),
             parts_at: BootTime::default(),
             before_rewind: None,
@@ -407,7 +412,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             inner.symptoms.rewind_failed = false;
             inner.symptoms.source_lacks_wal = false;
         }
-        self.failures = 0;
+        (self.failures, self.catch_up_at) = (0, BootTime::default());
         (self.tenure, self.tenure_at) = (tenure, self.shared.clock.now());
     }
 
@@ -457,6 +462,12 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             Action::Nothing { .. } => {
                 self.failures = 0;
                 self.shared.problem("action", None);
+                if let Some(pause) = self.catch_up(state).await {
+                    return pause;
+                }
+                if state.active_primary().is_some() {
+                    self.shared.problem("promotion", None);
+                }
                 self.keep_record(state).await;
                 return self.upkeep(state, snapshot).await;
             }
@@ -497,7 +508,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                     Err(error) => {
                         error!(member = %self.shared.member.name, %epoch, %error, "promotion failed");
                         self.shared
-                            .problem("promotion", Some(format!("promotion failed: {error}")));
+                            .problem("promotion", Some(format!("{PROMOTION_FAILED}: {error}")));
                         self.end_epoch(epoch, EndReason::PromotionFailed).await
                     }
                 };

@@ -352,6 +352,7 @@ fn change_name(change: &Change) -> &'static str {
         Change::Pause { .. } => "pause",
         Change::Resume { .. } => "resume",
         Change::Requested { change, .. } => change_name(change),
+        Change::CatchUp(_) => "order catch-up",
         Change::NotePosition { .. } => "note position",
         Change::NoteHealth { .. } => "note health",
         Change::UpdateSpec { .. } => "change the specification",

@@ -88,6 +88,10 @@ pub enum AlarmCode {
     Credentials,
     /// The machine of the primary does not have the address that moves with it.
     AddressMissing,
+    /// The PostgreSQL executable or a library was replaced on disk under the running server.
+    BinariesReplaced,
+    /// A failover readiness check fails. The subject names the check.
+    ReadinessCheck,
     /// Backups, or the log that belongs to them, do not get to where they should.
     Backup,
     /// A database approaches transaction ID or multixact wraparound.
@@ -130,6 +134,8 @@ impl AlarmCode {
             AlarmCode::StartStuck => "start-stuck",
             AlarmCode::Credentials => "credentials",
             AlarmCode::AddressMissing => "address-missing",
+            AlarmCode::BinariesReplaced => "binaries-replaced",
+            AlarmCode::ReadinessCheck => "readiness-check",
             AlarmCode::Backup => "backup",
             AlarmCode::Wraparound => "wraparound",
             AlarmCode::CopyFailing => "copy-failing",
@@ -147,6 +153,8 @@ const ALARMS_OF_SECOND: &[(AlarmCode, AlarmCode)] = &[
 ];
 /// Alarm codes that came with [`Level::THIRD`], each with the older code that reports it below that level.
 const ALARMS_OF_THIRD: &[(AlarmCode, AlarmCode)] = &[
+    (AlarmCode::BinariesReplaced, AlarmCode::PendingRestart),
+    (AlarmCode::ReadinessCheck, AlarmCode::SettingsChanged),
     (AlarmCode::Wraparound, AlarmCode::SettingsChanged),
     (AlarmCode::CopyFailing, AlarmCode::SettingsChanged),
 ];
@@ -238,6 +246,8 @@ pub enum NoticeCode {
     Restarted,
     /// A new generation of the control plane is obeyed.
     GenerationObeyed,
+    /// A sealed standby fetched WAL from another during a failover. Used only from [`Level::THIRD`] on.
+    CaughtUp,
     /// A program of the operator ran.
     HookRan,
     /// A program of the operator failed, or took too long.
@@ -268,6 +278,7 @@ impl NoticeCode {
             NoticeCode::AsideRemoved => "aside-removed",
             NoticeCode::Restarted => "restarted",
             NoticeCode::GenerationObeyed => "generation-obeyed",
+            NoticeCode::CaughtUp => "caught-up",
             NoticeCode::HookRan => "hook-ran",
             NoticeCode::HookFailed => "hook-failed",
             NoticeCode::FailsafeBegan => "failsafe-began",

@@ -115,6 +115,12 @@ fn change(
         Change::Requested { token, change } => {
             state.once(token, |state| self::change(state, position, at, change))
         }
+        Change::CatchUp(order) => {
+            expect_closed(state, order.epoch)?;
+            expect_promotable(state, &order.member)?;
+            expect_member(state, &order.source.member)?;
+            super::catch_up::apply(state, order)
+        }
         Change::NotePosition { expect_epoch, lsn } => {
             expect_open(state, *expect_epoch)?;
             state.primary_end = state.primary_end.max(Some((*expect_epoch, *lsn)));
@@ -581,6 +587,7 @@ fn apply_grant(
     let primary_end = grant.within_lag_of;
     let at_stake = loss.then_some(AtStake { by, uncovered, primary_end });
     let peers = failsafe::peers(state, &grant.member);
+    state.catch_up = None;
     state.epoch = next;
     state.tenure = Some(Tenure {
         epoch: next,

@@ -138,14 +138,12 @@ pub fn evidence_problem(state: &ClusterState, sealed: &Sealed) -> Option<&'stati
     None
 }
 
-/// Whether `a` is a better candidate than `b`: more WAL, by (epoch, position); then room on its
-/// disk, the operator's wish, priority, and name.
+/// Whether `a` is a better candidate than `b`: more WAL, by (epoch, position); then fitness,
+/// the operator's wish, priority, and name.
 fn better(state: &ClusterState, a: &Sealed, b: &Sealed, wish: Option<&MemberName>) -> bool {
     let rank = |s: &Sealed| {
         let priority = state.members.get(&s.member).map_or(0, |m| m.priority);
-        let by_position = mutant::without(Mutant::OrderByPosition);
-        let wal_epoch = if by_position { Epoch(0) } else { s.wal_epoch };
-        (wal_epoch, s.lsn, !s.no_room, wish == Some(&s.member), priority)
+        (s.end(), !s.no_room, wish == Some(&s.member), priority)
     };
     rank(a) > rank(b) || (rank(a) == rank(b) && a.member < b.member)
 }

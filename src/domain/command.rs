@@ -9,6 +9,7 @@ use super::access::AccessRejection;
 use super::adoption::{Adoption, AdoptionRefusal};
 use super::alarm::{Alarm, Notice};
 use super::candidate::Refusal;
+use super::catch_up::CatchUp;
 use super::clusters::ClustersChange;
 use super::lineage::Lineage;
 use super::membership::{MembershipChange, MembershipRefusal};
@@ -255,6 +256,8 @@ pub enum Change {
         /// What it asks for.
         change: Box<Change>,
     },
+    /// Tells a sealed standby to fetch WAL from another. Needs `Level::THIRD`.
+    CatchUp(CatchUp),
     /// Notes how far the primary is, for `max_lag_bytes`.
     NotePosition {
         /// Which epoch.

@@ -416,7 +416,7 @@ fn clocks_that_are_far_apart() {
 }
 
 fn disks(free_mib: u64) -> Disks {
-    let space = Space { free_bytes: free_mib << 20, total_bytes: 100 << 30 };
+    let space = Space { free_bytes: free_mib << 20, total_bytes: 100 << 30, inodes: None };
     Disks { data: Some(space), wal: None }
 }
 

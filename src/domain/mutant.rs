@@ -79,6 +79,14 @@ pub enum Mutant {
     /// A primary that waits for no standby is taken for one that acknowledges nothing any more.
     AsyncIsSilenced,
 
+    // ---- failed promotions ----
+    /// A member whose promotion failed is ranked like any other.
+    FailedPromotionKeepsRank,
+    /// No standby fetches the WAL that only a member which cannot be promoted has.
+    NoCatchUp,
+    /// A standby catches up from a member although its own WAL has diverged from that member's.
+    CatchUpDiverged,
+
     // ---- the Raft part ----
     /// A leader that restarts leads on without an election.
     LeaderRestored,

@@ -10,8 +10,12 @@ use super::adoption::Adoptable;
 use super::alarm::{Alarm, Notice};
 use super::archive::Archived;
 use super::backup::Coverage;
+use super::catch_up::CatchUp;
 use super::level::Level;
 use super::lineage::Lineage;
+use super::mutant::{self, Mutant};
+use super::plan::GAVE_UP_FOR;
+use super::readiness::AUTOMATIC_RESTART;
 use super::space::{Aside, Disks};
 use super::specification::SettingsReport;
 use super::state::{CloseReason, ClusterState, Stage};
@@ -37,9 +41,18 @@ pub struct Sealed {
     pub held: Epoch,
     /// Where each epoch of its log begins.
     pub lineage: Lineage,
-    /// Whether its disk is as good as full, by the leader's judgement: among equals it comes last.
+    /// Set by the leader to rank it last among equals: its disk is full, its promotion failed, or a
+    /// readiness check fails.
     #[serde(default)]
     pub no_room: bool,
+}
+
+impl Sealed {
+    /// The end of its WAL, in the order in which candidates are compared.
+    pub fn end(&self) -> (Epoch, Lsn) {
+        let by_position = mutant::without(Mutant::OrderByPosition);
+        (if by_position { Epoch(0) } else { self.wal_epoch }, self.lsn)
+    }
 }
 
 /// What an agent reports of its member.
@@ -379,6 +392,10 @@ pub struct Observations {
     pub leaving_seen: BTreeMap<MemberName, BootTime>,
     /// Members that gave a granted epoch up before it was active, and when.
     pub gave_up: BTreeMap<MemberName, BootTime>,
+    /// When this leader first saw the catch-up that is ordered.
+    pub catch_up_seen: Option<(CatchUp, BootTime)>,
+    /// When it last saw an automatic restart of each member under way.
+    pub restarted: BTreeMap<MemberName, BootTime>,
     /// The furthest position that the primary of an epoch has itself told this leader.
     pub primary_told: Option<(Epoch, Lsn)>,
     /// The furthest position that it is known to have had, by whomever.
@@ -499,6 +516,16 @@ impl Observations {
             }
             Some(_) => {}
             None => self.closed_seen = None,
+        }
+        // A failed promotion counts for as long as the failover lasts.
+        if state.active_primary().is_some() {
+            self.gave_up.retain(|_, at| now.since(*at) < GAVE_UP_FOR);
+        }
+        if self.catch_up_seen.as_ref().map(|(order, _)| order) != state.catch_up.as_ref() {
+            self.catch_up_seen = state.catch_up.clone().map(|order| (order, now));
+        }
+        for (member, _) in state.jobs.iter().filter(|(_, job)| job.by == AUTOMATIC_RESTART) {
+            self.restarted.insert(member.clone(), now);
         }
         self.leaving_seen.retain(|member, _| state.leaving.contains_key(member));
         for member in state.leaving.keys() {

@@ -11,8 +11,10 @@ mod health;
 mod jobs;
 mod open;
 mod operation;
+mod ranking;
 mod reconnect;
 mod removal;
+mod replaced;
 mod restart;
 mod restore;
 mod slots;
@@ -39,6 +41,7 @@ pub use operation::{
     OperationProblem, Slots, failover_check, reinitialise_check, switchover_check,
     switchover_check_with,
 };
+pub use ranking::CATCH_UP_START_TIMEOUT;
 pub use reconnect::{RECONNECT_GRACE, standby_is_reconnecting};
 pub use removal::{NotDown, member_removal_check, members_not_down};
 pub use restart::{restart_check, settings_are_known};
@@ -53,7 +56,7 @@ pub const FIRST_SYNC_WAIT: Duration = Duration::from_secs(2);
 /// After how long a promoted member that is not confirmed waits for whoever else answers, also for
 /// those that have to be rewound first.
 pub const WIDEN_AFTER: Duration = Duration::from_secs(5);
-/// How long a member that could not be promoted is passed over.
+/// How long a failed promotion lowers the rank at least. It also does until a primary is open.
 pub const GAVE_UP_FOR: Duration = Duration::from_secs(10);
 /// How long a takeover waits for the target of a switchover to be sealed.
 pub const TARGET_WAIT: Duration = Duration::from_secs(2);
@@ -116,7 +119,8 @@ pub fn plan(
         .or_else(|| pass.begin_scheduled(&mut findings))
         .or_else(|| pass.roll_back_spec(&mut findings))
         .or_else(|| pass.note_position())
-        .or_else(|| pass.note_health());
+        .or_else(|| pass.note_health())
+        .or_else(|| pass.restart_replaced());
     if findings.is_empty() {
         findings.push(Finding::Settled);
     }

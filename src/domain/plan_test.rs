@@ -313,7 +313,7 @@ fn a_member_that_never_promotes_does_not_hold_the_cluster() {
 }
 
 #[test]
-fn whoever_failed_to_promote_is_passed_over_for_a_while() {
+fn a_failed_promotion_lowers_the_rank_until_the_failover_is_over() {
     for reason in [CloseReason::GivenUp, CloseReason::Crashed, CloseReason::LeaseLost] {
         let (mut bench, mut leader) = crashed("a b c d", 2);
         let three: Vec<_> = ["b", "c", "d"].map(|n| sealed(n, 3, 2, 500)).to_vec();
@@ -332,7 +332,7 @@ fn whoever_failed_to_promote_is_passed_over_for_a_while() {
         assert_eq!(grantee(leader.plan(&bench).proposal), "c", "{reason:?}");
         leader.pass_ms(GAVE_UP_FOR.as_millis() as u64);
         hear(&mut leader);
-        assert_eq!(grantee(leader.plan(&bench).proposal), "b", "{reason:?}");
+        assert_eq!(grantee(leader.plan(&bench).proposal), "c", "{reason:?}");
         // Where nobody else will do it is asked again at once.
         leader.observed.gave_up.insert(m("b"), leader.now);
         leader.pass_ms(3_000);

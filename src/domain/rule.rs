@@ -170,7 +170,9 @@ rules! {
     "switchover.target-slots" => Refused "wait half a minute until it is copied, drop a slot that \
         nobody reads, or go ahead without it: --accept-slot-loss";
     "switchover.target-room" => Refused "make room on its disks, or name another standby";
-    "switchover.target-sessions" => Refused "mend what its alarm says, or name another standby";
+    "switchover.target-ready" =>
+        Refused "fix the error (`hactl doctor` has a hint), or name another standby";
+"switchover.target-sessions" => Refused "mend what its alarm says, or name another standby";
     "switchover.target-version" =>
         Refused "install the newer version there, or name another standby";
     "switchover.target-sealed" =>
@@ -184,7 +186,8 @@ rules! {
         `hactl failover --accept-data-loss` promotes without what is missing";
     "takeover.best-candidate" | "takeover.evidence" =>
         Refused "wait; if it stays, keep the logs of hanode and report it";
-    "takeover.lease-lost" =>
+    "takeover.catch-up" => Refused "";
+"takeover.lease-lost" =>
         Refused "see whether the node of that member, its hanode and its network are well";
     "takeover.crash-bound" => Refused "see in PostgreSQL's log what kills it; if that member \
         cannot return, `hactl failover` promotes another";

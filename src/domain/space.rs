@@ -12,6 +12,32 @@ pub const CRITICAL_BYTES_MIN: u64 = 32 * MIB;
 /// Below this, and below a tenth of the whole, an alarm is raised.
 pub const LOW_BYTES: u64 = 2048 * MIB;
 
+/// With fewer free inodes nothing is promoted: that creates signal, history, WAL and state files.
+const CRITICAL_INODES: u64 = 32;
+/// With fewer free inodes, and less than a twentieth of all, an alarm is raised.
+const LOW_INODES: u64 = 10_000;
+
+/// The inodes of a file system.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Inodes {
+    /// Number of files that can still be created.
+    pub free: u64,
+    /// Number of inodes in all.
+    pub total: u64,
+}
+
+impl Inodes {
+    fn level(self) -> Level {
+        if self.free < CRITICAL_INODES {
+            Level::Critical
+        } else if self.free < (self.total / 20).clamp(2 * CRITICAL_INODES, LOW_INODES) {
+            Level::Low
+        } else {
+            Level::Enough
+        }
+    }
+}
+
 /// One file system, as its users without privileges see it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Space {
@@ -19,6 +45,9 @@ pub struct Space {
     pub free_bytes: u64,
     /// Bytes in all.
     pub total_bytes: u64,
+    /// `None` if the file system has no inode limit, or an older release reports.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub inodes: Option<Inodes>,
 }
 
 /// How much room there is.
@@ -45,8 +74,17 @@ impl Space {
         LOW_BYTES.min((self.total_bytes / 10).max(2 * self.critical_bytes()))
     }
 
-    /// How much room there is.
+    /// The worse of the levels by bytes and by inodes.
     pub fn level(&self) -> Level {
+        self.inodes.map_or(Level::Enough, Inodes::level).min(self.level_by_bytes())
+    }
+
+    /// The inodes, if they are scarcer than the bytes.
+    pub fn scarce_inodes(&self) -> Option<Inodes> {
+        self.inodes.filter(|inodes| inodes.level() < self.level_by_bytes())
+    }
+
+    fn level_by_bytes(&self) -> Level {
         if self.free_bytes < self.critical_bytes() {
             Level::Critical
         } else if self.free_bytes < self.low_bytes() {
@@ -70,7 +108,8 @@ impl Space {
             return now;
         }
         let less = self.free_bytes - self.free_bytes / 5;
-        Space { free_bytes: less, ..*self }.level().max(before)
+        let inodes = self.inodes.map(|i| Inodes { free: i.free - i.free / 5, ..i });
+        Space { free_bytes: less, inodes, ..*self }.level().max(before)
     }
 }
 
@@ -127,7 +166,9 @@ mod tests {
     #[test]
     fn small_disks_have_small_bounds() {
         let gib = 1024 * MIB;
-        let level = |free: u64, total: u64| Space { free_bytes: free, total_bytes: total }.level();
+        let level = |free: u64, total: u64| {
+            Space { free_bytes: free, total_bytes: total, inodes: None }.level()
+        };
         assert_eq!(level(500 * gib, 1000 * gib), Level::Enough);
         assert_eq!(level(3 * gib, 1000 * gib), Level::Enough);
         assert_eq!(level(gib, 1000 * gib), Level::Low);
@@ -142,7 +183,7 @@ mod tests {
     #[test]
     fn a_full_wal_disk_is_no_end_where_the_other_has_room() {
         let space = |free: u64, total: u64| {
-            Some(Space { free_bytes: free * MIB, total_bytes: total * MIB })
+            Some(Space { free_bytes: free * MIB, total_bytes: total * MIB, inodes: None })
         };
         let room = |data, wal| Disks { data, wal }.have_space_for_rewind();
         assert!(room(None, None) && room(space(900, 1000), None));
@@ -154,8 +195,27 @@ mod tests {
     }
 
     #[test]
+    fn inodes_count_like_bytes() {
+        let with = |free, total| {
+            let inodes = Some(Inodes { free, total });
+            Space { free_bytes: 1 << 40, total_bytes: 1 << 41, inodes }
+        };
+        assert_eq!(with(0, 6_000_000).level(), Level::Critical);
+        assert_eq!(with(9_000, 6_000_000).level(), Level::Low);
+        assert_eq!(with(11_000, 6_000_000).level(), Level::Enough);
+        assert_eq!(with(500, 3_000).level(), Level::Enough);
+        assert_eq!(with(33, 3_000).level_after(Level::Critical), Level::Critical);
+        assert!(with(0, 3_000).scarce_inodes().is_some());
+        assert!(Space { free_bytes: 0, ..with(500, 3_000) }.scarce_inodes().is_none());
+    }
+
+    #[test]
     fn a_level_does_not_flap() {
-        let at = |free: u64| Space { free_bytes: free * MIB, total_bytes: 1000 * 1024 * MIB };
+        let at = |free: u64| Space {
+            free_bytes: free * MIB,
+            total_bytes: 1000 * 1024 * MIB,
+            inodes: None,
+        };
         assert_eq!(at(63).level_after(Level::Enough), Level::Critical, "worse at once");
         assert_eq!(at(65).level_after(Level::Critical), Level::Critical);
         assert_eq!(at(79).level_after(Level::Critical), Level::Critical);

@@ -15,7 +15,7 @@ const MIB: u64 = 1 << 20;
 /// The report of a member with so many MiB left, of a hundred GiB.
 fn with_mib(mut report: Report, free: u64) -> Report {
     let total_bytes = 100 * 1024 * MIB;
-    let space = Space { free_bytes: free * MIB, total_bytes };
+    let space = Space { free_bytes: free * MIB, total_bytes, inodes: None };
     report.disks = Disks { data: Some(space), wal: None };
     report
 }

@@ -156,6 +156,9 @@ pub struct ClusterState {
     /// proposer's wall clock. Kept where `max_lag_bytes` is measured by it.
     #[serde(default)]
     pub primary_end: Option<(Epoch, Lsn)>,
+    /// The catch-up that was ordered for the closed epoch, until the next one is granted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub catch_up: Option<super::catch_up::CatchUp>,
     /// When `primary_end` was noted.
     #[serde(default)]
     pub primary_end_at: WallMillis,
@@ -200,6 +203,7 @@ impl ClusterState {
             alarms: BTreeMap::new(),
             noticed: BTreeMap::new(),
             primary_end: None,
+            catch_up: None,
             primary_end_at: WallMillis(0),
             verify: None,
             next_event: 1,

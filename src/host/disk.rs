@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 
 use nix::sys::statvfs::statvfs;
-use quorate_domain::space::Space;
+use quorate_domain::space::{Inodes, Space};
 
 /// Room on the file system of `path`, as its users without privileges have it. It waits for the disk.
 ///
@@ -14,9 +14,12 @@ pub fn space(path: &Path) -> io::Result<Space> {
     let found = statvfs(path)?;
     let (unit, free) = (found.fragment_size(), found.blocks_available());
     let kept_back = found.blocks_free().saturating_sub(free);
+    // btrfs and some network file systems have no limit, and report zero inodes in all.
+    let inodes = Inodes { free: found.files_available(), total: found.files() };
     Ok(Space {
         free_bytes: free.saturating_mul(unit),
         total_bytes: found.blocks().saturating_sub(kept_back).saturating_mul(unit),
+        inodes: (inodes.total > 0).then_some(inodes),
     })
 }
 

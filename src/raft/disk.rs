@@ -158,7 +158,7 @@ mod tests {
     #[test]
     fn the_level_is_that_of_a_small_store() {
         let store = |free: u64, reserved| StoreSpace {
-            space: Space { free_bytes: free * MIB, total_bytes: 100 * 1024 * MIB },
+            space: Space { free_bytes: free * MIB, total_bytes: 100 * 1024 * MIB, inodes: None },
             reserved,
         };
         assert_eq!(store(50_000, true).level(), Level::Enough);

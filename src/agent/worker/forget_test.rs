@@ -116,7 +116,7 @@ impl Database for Server {
 }
 
 fn roomy() -> Survey {
-    let space = Space { free_bytes: 1 << 40, total_bytes: 1 << 41 };
+    let space = Space { free_bytes: 1 << 40, total_bytes: 1 << 41, inodes: None };
     let disks = Disks { data: Some(space), ..Disks::default() };
     Survey { disks, data_path: "/main".to_owned(), ..Survey::default() }
 }

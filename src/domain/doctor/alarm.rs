@@ -55,7 +55,8 @@ fn alarm_todo(p: &Patient<'_>, name: &MemberName, alarm: &Alarm) -> String {
         }
     }
     let of_one_setting = alarm.code == AlarmCode::ParametersRefused && !alarm.subject.is_empty();
-    match remedy(&alarm.text) {
+    // The remedies by SQLSTATE are about logins and preloaded libraries.
+    match remedy(&alarm.text).filter(|_| alarm.code != AlarmCode::ReadinessCheck) {
         Some(remedy) => remedy.to_owned(),
         None if of_one_setting => DO_IT.to_owned(),
         None => todo(alarm.code).to_owned(),
@@ -101,6 +102,14 @@ fn todo(code: AlarmCode) -> &'static str {
         AlarmCode::PendingRestart => {
             "`hactl restart --rolling --pending` restarts the members that wait: the standbys first, \
              then the primary by a switchover"
+        }
+        AlarmCode::BinariesReplaced => {
+            "run `hactl restart --rolling --pending`; standbys restart automatically if commits can \
+             continue without them"
+        }
+        AlarmCode::ReadinessCheck => {
+            "fix the error on that node, so that it has the same PostgreSQL packages, locales and \
+             access as its peers; until then other standbys are preferred in a failover"
         }
         AlarmCode::ParametersRefused => {
             "correct the parameters with `hactl config edit`, or go back with `hactl config rollback`"

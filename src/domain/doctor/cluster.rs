@@ -8,6 +8,7 @@ use crate::candidate::crash_bound_exceeded;
 use crate::invariants;
 use crate::observation::Condition;
 use crate::present::{Hearing, Primary};
+use crate::readiness::PROMOTION_FAILED;
 use crate::space::Level;
 use crate::standby::StandbyCluster;
 use crate::state::{Member, Phase, Stage, SynchronousMode};
@@ -74,11 +75,15 @@ pub(super) fn primary(p: &Patient<'_>, found: &mut Vec<Diagnosis>) {
             Primary::Open(_) | Primary::Ended(_) | Primary::None => return,
         },
     };
-    found.push(Diagnosis::problem(
-        check,
-        format!("no primary is open for writes: {what}"),
-        "wait a few seconds; if it lasts, `hactl explain` says what is missing",
-    ));
+    let failed = p.state.members.keys().find_map(|name| {
+        let problems = &p.report_of(name)?.report.problems;
+        let error = problems.iter().find(|text| text.starts_with(PROMOTION_FAILED))?;
+        Some(format!("fix the error on {name}: {}", bounded(error)))
+    });
+    let todo = failed.unwrap_or_else(|| {
+        "wait a few seconds; if it lasts, `hactl explain` says what is missing".to_owned()
+    });
+    found.push(Diagnosis::problem(check, format!("no primary is open for writes: {what}"), todo));
 }
 
 pub(super) fn paused(p: &Patient<'_>, found: &mut Vec<Diagnosis>) {

@@ -186,14 +186,19 @@ pub(super) fn space(p: &Patient<'_>, found: &mut Vec<Diagnosis>) {
         let disks = &observed.report.disks;
         for (of, space) in [("the data directory", disks.data), ("pg_wal", disks.wal)] {
             let Some(space) = space else { continue };
-            let Space { free_bytes, total_bytes } = space;
-            let what = format!(
-                "{} MiB of {} MiB are free on the file system of {of} of {name}",
-                free_bytes >> 20,
-                total_bytes >> 20
-            );
-            let todo = "make room: `hactl aside` lists replaced data directories, and slots of \
-                        members that are away keep WAL";
+            let Space { free_bytes, total_bytes, .. } = space;
+            let (free, todo) = match space.scarce_inodes() {
+                Some(inodes) => (
+                    format!("{} of {} inodes", inodes.free, inodes.total),
+                    "delete files that are not needed: `du --inodes -x` shows where they are",
+                ),
+                None => (
+                    format!("{} MiB of {} MiB", free_bytes >> 20, total_bytes >> 20),
+                    "make room: `hactl aside` lists replaced data directories, and slots of \
+                     members that are away keep WAL",
+                ),
+            };
+            let what = format!("{free} are free on the file system of {of} of {name}");
             let one = match space.level() {
                 Level::Enough => continue,
                 Level::Low => Diagnosis::warning("member.space", what, todo),

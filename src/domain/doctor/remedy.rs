@@ -2,6 +2,12 @@
 
 /// What an operator can do, where the words of a member name a code that says so.
 pub fn remedy(text: &str) -> Option<&'static str> {
+    if text.starts_with(crate::readiness::PROMOTION_FAILED) {
+        return Some(
+            "fix the error on that node; another standby is promoted instead if it has, or can \
+             fetch, all acknowledged commits",
+        );
+    }
     let (_, rest) = text.rsplit_once("SQLSTATE ")?;
     let code: String = rest.chars().take_while(char::is_ascii_alphanumeric).collect();
     Some(match code.as_str() {

@@ -140,6 +140,7 @@ fn next_step(p: &Patient<'_>, tenure: &Tenure, findings: &[Finding]) -> String {
             Finding::AwaitingCandidates { .. }
                 | Finding::AwaitingPeers { .. }
                 | Finding::AwaitingSpace { .. }
+                | Finding::CatchingUp { .. }
                 | Finding::BelowFloor { .. }
                 | Finding::CrashBound { .. }
                 | Finding::Paused { .. }

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::super::candidate::{self, Proof, Refusal};
+use super::super::candidate::{self, Proof};
+use super::super::catch_up::CatchUp;
 use super::super::command::{Basis, Change, Grant};
 use super::super::failsafe::{self, Witnesses};
 use super::super::level::Level;
@@ -14,9 +15,8 @@ use super::super::state::{
 };
 use super::super::types::{Lsn, MemberName};
 use super::operation::takeover_deadline;
-use super::{
-    FAILOVER_TARGET_WAIT, Finding, GAVE_UP_FOR, LOSS_SETTLE, Pass, RESTART_WAIT, TARGET_WAIT,
-};
+use super::ranking::{Selection, catching_up};
+use super::{FAILOVER_TARGET_WAIT, Finding, LOSS_SETTLE, Pass, RESTART_WAIT, TARGET_WAIT};
 
 /// Whom to grant the next epoch, and on what.
 struct Choice {
@@ -28,6 +28,12 @@ struct Choice {
     within_lag_of: Option<Lsn>,
     /// Whose data in the evidence counts in no quorum.
     uncounted: BTreeSet<MemberName>,
+}
+
+/// The next step of a failover.
+enum Next {
+    Grant(Choice),
+    CatchUp(CatchUp),
 }
 
 impl Choice {
@@ -48,7 +54,11 @@ impl Pass<'_> {
             return Some(given_up);
         }
         let choice = match self.choose(tenure) {
-            Ok(choice) => choice,
+            Ok(Next::Grant(choice)) => choice,
+            Ok(Next::CatchUp(order)) => {
+                findings.push(catching_up(&order));
+                return Some(Change::CatchUp(order));
+            }
             Err(finding) => {
                 findings.push(*finding);
                 return self.operation_overdue(findings);
@@ -134,12 +144,12 @@ impl Pass<'_> {
     }
 
     /// Whom to grant the next epoch, and on what.
-    fn choose(&self, tenure: &Tenure) -> Result<Choice, Box<Finding>> {
+    fn choose(&self, tenure: &Tenure) -> Result<Next, Box<Finding>> {
         if let Some((op, member)) = self.state.restoring() {
             let restored = self.restored_candidate(op, member)?;
             let uncounted = BTreeSet::from([member.clone()]);
             let choice = Choice::proven(vec![restored.clone()], restored);
-            return Ok(Choice { accepted: Some(op.id), uncounted, ..choice });
+            return Ok(Next::Grant(Choice { accepted: Some(op.id), uncounted, ..choice }));
         }
         let everybody = self.evidence();
         let roomy = everybody.iter().filter(|s| self.has_space(&s.member));
@@ -153,42 +163,32 @@ impl Pass<'_> {
         if let Some(finding) = self.hold_back(tenure, op, op.and_then(wished).as_ref(), &there) {
             return Err(Box::new(finding));
         }
-        let recent = |s: &&Sealed| {
-            let at = self.observed.gave_up.get(&s.member);
-            at.is_none_or(|at| self.now.since(*at) >= GAVE_UP_FOR)
-        };
-        let untried: Vec<Sealed> = all.iter().filter(recent).cloned().collect();
+        if let Some(finding) = self.awaited_catch_up() {
+            return Err(Box::new(finding));
+        }
         let pick = |evidence: &[Sealed], proof: Proof| {
-            let chosen = candidate::choose(self.state, evidence, wish.as_ref(), proof)?.clone();
-            Ok::<_, Refusal>(Choice::proven(evidence.to_vec(), chosen))
+            candidate::choose(self.state, evidence, wish.as_ref(), proof).map(drop)
         };
-        // Whoever has no room is no candidate, and still a witness of what it holds.
-        let first: Vec<Sealed> = everybody.iter().filter(recent).cloned().collect();
-        if let Ok(choice) = pick(&first, Proof::Quorum)
-            && !choice.chosen.no_room
-        {
-            return Ok(choice);
-        }
-        let mut refusal = match pick(&untried, Proof::Quorum) {
-            Ok(choice) => return Ok(choice),
-            Err(refusal) => refusal,
+        let next = |selection: Selection, within_lag_of: Option<Lsn>| match selection {
+            Selection::CatchUp(order) => Ok(Next::CatchUp(order)),
+            Selection::Grant { evidence, chosen } => match self.awaited_fitter(&chosen.member) {
+                Some(finding) => Err(Box::new(finding)),
+                None => {
+                    Ok(Next::Grant(Choice { within_lag_of, ..Choice::proven(evidence, chosen) }))
+                }
+            },
         };
-        // Whoever could not be promoted a moment ago is asked again only where nobody else will do.
-        if let Ok(choice) = pick(&all, Proof::Quorum) {
-            return Ok(choice);
-        }
-        if let Ok(choice) = pick(&everybody, Proof::Quorum)
-            && !choice.chosen.no_room
-        {
-            return Ok(choice);
-        }
+        let mut refusal = match self.select(&everybody, Proof::Quorum) {
+            Ok(selection) => return next(selection, None),
+            Err(why) => pick(&all, Proof::Quorum).err().unwrap_or(why),
+        };
         let closed = self.observed.closed_seen.map_or(self.now, |(_, at)| at);
         let waited = self.now.since(closed);
         if let Some(end) = self.primary_end()
             && (waited >= LOSS_SETTLE || self.all_sealed(&everybody))
         {
-            match pick(&all, Proof::WithinLagOf(end)) {
-                Ok(choice) => return Ok(Choice { within_lag_of: Some(end), ..choice }),
+            match self.select(&everybody, Proof::WithinLagOf(end)) {
+                Ok(selection) => return next(selection, Some(end)),
                 Err(why) => refusal = why,
             }
         }
@@ -196,7 +196,7 @@ impl Pass<'_> {
             && waited >= LOSS_SETTLE
             && let Some(choice) = self.by_word(op, wish.as_ref(), &everybody, &offered)
         {
-            return Ok(choice);
+            return Ok(Next::Grant(choice));
         }
         let with_space = self.with_those_without_space(&everybody);
         if with_space.len() > all.len() && pick(&with_space, Proof::Quorum).is_ok() {
@@ -227,6 +227,7 @@ impl Pass<'_> {
                 return None;
             }
         }
+        let evidence = self.ranked(&evidence);
         let chosen = candidate::choose(self.state, &evidence, wish, Proof::Waived).ok()?.clone();
         Some(Choice { accepted: Some(op.id), uncounted, ..Choice::proven(evidence, chosen) })
     }

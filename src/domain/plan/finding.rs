@@ -8,7 +8,7 @@ use super::super::candidate::Refusal;
 use super::super::level::Level;
 use super::super::rule::Rule;
 use super::super::sync::SyncConfig;
-use super::super::types::{Epoch, MemberName, SystemId};
+use super::super::types::{Epoch, Lsn, MemberName, SystemId};
 
 /// A reason for what the planner did or did not do.
 #[derive(Debug, Clone, PartialEq)]
@@ -45,6 +45,8 @@ pub enum Finding {
     AwaitingTarget { member: MemberName },
     /// Too many failovers after crashes: the crashed member itself is waited for.
     CrashBound { member: MemberName, crashes: usize },
+    /// A standby fetches WAL from a member that has more of it, but is less fit to be promoted.
+    CatchingUp { member: MemberName, source: MemberName, lsn: Lsn },
     /// A new epoch is granted.
     Granting { member: MemberName, epoch: Epoch },
     /// The synchronous configuration is being changed.
@@ -108,6 +110,7 @@ impl Finding {
             Finding::AwaitingCandidates { refusal, .. } => refusal.rule(),
             Finding::AwaitingTarget { .. } => rule!("switchover.target-sealed"),
             Finding::CrashBound { .. } => rule!("takeover.crash-bound"),
+            Finding::CatchingUp { .. } => rule!("takeover.catch-up"),
             Finding::Granting { .. } => rule!("takeover.grant"),
             Finding::ChangingSync { .. } => rule!("sync.joint-change"),
             Finding::CommitsWait { .. } => rule!("sync.write-quorum"),
@@ -169,6 +172,7 @@ impl Finding {
             | Finding::AwaitingPeers { member, .. }
             | Finding::AwaitingTarget { member }
             | Finding::CrashBound { member, .. }
+            | Finding::CatchingUp { member, .. }
             | Finding::Granting { member, .. }
             | Finding::SwitchingOver { target: member }
             | Finding::Working { member, .. }
@@ -272,6 +276,10 @@ impl fmt::Display for Finding {
                 f,
                 "PostgreSQL crashed {crashes} times recently, so no other member is promoted, which \
                  might crash as well; the cluster waits for {member} to return"
+            ),
+            Finding::CatchingUp { member, source, lsn } => write!(
+                f,
+                "{member} fetches WAL up to {lsn} from {source}, which is not fit to be promoted"
             ),
             Finding::Granting { member, epoch } => {
                 write!(f, "{member} is granted epoch {epoch}")

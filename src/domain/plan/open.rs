@@ -1,6 +1,7 @@
 //! An open epoch: watching over its holder, and closing it.
 
 use super::super::candidate::{self, Proof, Refusal};
+use super::super::catch_up;
 use super::super::command::Change;
 use super::super::failsafe::{self, Witnesses};
 use super::super::level::Level;
@@ -195,7 +196,12 @@ impl Pass<'_> {
     pub(super) fn likely_refusal(&self) -> Option<Refusal> {
         let everybody = self.likely(false);
         let best = candidate::choose(self.state, &everybody, None, Proof::Quorum);
-        if best.is_ok_and(|best| !best.no_room) {
+        // A standby with disk space can fetch what only a full one has.
+        let can_catch_up = |best: &Sealed| {
+            let can = |s: &Sealed| !s.no_room && catch_up::is_possible(self.state, s, best);
+            self.supports_catch_up() && everybody.iter().any(can)
+        };
+        if best.is_ok_and(|best| !best.no_room || can_catch_up(best)) {
             return None;
         }
         self.likely_refusal_of(&self.likely(true))

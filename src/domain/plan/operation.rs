@@ -10,6 +10,7 @@ use super::super::rule::Rule;
 use super::super::space::Level;
 use super::super::state::{ClusterState, Operation, OperationKind, Outcome, Tenure};
 use super::super::types::{BootTime, Lsn, MemberName};
+use super::ranking::readiness_failures;
 use super::slots::{lacked_slots, listed};
 use super::version::is_outdated;
 use super::{
@@ -133,6 +134,14 @@ pub enum OperationProblem {
     /// The target lets no client in.
     #[error("{0} lets no client in: see its alarm new-connection in `hactl status`")]
     Barred(MemberName),
+    /// A readiness check of the target fails.
+    #[error("{member} is not ready to be promoted: {error}")]
+    NotReady {
+        /// The target.
+        member: MemberName,
+        /// The text of the alarm.
+        error: String,
+    },
     /// The target's agent knows less than what is in use.
     #[error("hanode on the node of {0} is of an older version than the features in use")]
     Outdated(MemberName),
@@ -178,7 +187,7 @@ pub enum OperationProblem {
     #[error("{0} is the primary")]
     IsPrimary(MemberName),
     /// Nobody has to be restarted.
-    #[error("no member has settings that wait for a restart")]
+    #[error("no member has settings that wait for a restart, or replaced binaries")]
     NothingPending,
     /// Nothing of it runs.
     #[error("PostgreSQL of {0} does not run")]
@@ -213,6 +222,7 @@ impl OperationProblem {
             OperationProblem::Unproven(_) => rule!("switchover.target-proven"),
             OperationProblem::NoSpace(_) => rule!("switchover.target-room"),
             OperationProblem::Barred(_) => rule!("switchover.target-sessions"),
+            OperationProblem::NotReady { .. } => rule!("switchover.target-ready"),
             OperationProblem::OlderNodes => rule!("operation.version"),
             OperationProblem::Outdated(_) => rule!("switchover.target-version"),
             OperationProblem::Lagging { .. } => rule!("switchover.target-lag"),
@@ -373,6 +383,10 @@ pub(super) fn target_problems(
     }
     if is_outdated(observed, target) {
         problems.push(OperationProblem::Outdated(target.clone()));
+    }
+    for alarm in readiness_failures(state, observed, target, now) {
+        let error = alarm.bounded().text;
+        problems.push(OperationProblem::NotReady { member: target.clone(), error });
     }
     if own.report.service.barred {
         problems.push(OperationProblem::Barred(target.clone()));

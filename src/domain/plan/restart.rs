@@ -6,6 +6,7 @@ use super::super::alarm::AlarmCode;
 use super::super::command::Change;
 use super::super::observation::Observations;
 use super::super::operation::{Restart, Step};
+use super::super::readiness::has_replaced_binaries;
 use super::super::state::{ClusterState, Operation, Outcome, Tenure};
 use super::super::types::{BootTime, GuardId, MemberName};
 use super::jobs::running_guard;
@@ -100,13 +101,14 @@ impl Pass<'_> {
     }
 }
 
-/// Whether a restart would change a setting of this member. One that its data needs is not lowered by
-/// any number of restarts.
+/// Whether a restart would change a setting or the binaries of this member. A setting that its data
+/// needs is not lowered by any number of restarts.
 fn waits_for_restart(observed: &Observations, member: &MemberName, now: BootTime) -> bool {
     let Some(observed) = fresh(observed, member, now) else { return false };
     let pending = &observed.report.settings.pending;
     let helps = pending.is_empty() || pending.iter().any(|setting| setting.first.is_empty());
-    helps && observed.report.alarms.iter().any(|a| a.code == AlarmCode::PendingRestart)
+    let waits = observed.report.alarms.iter().any(|a| a.code == AlarmCode::PendingRestart);
+    (helps && waits) || has_replaced_binaries(&observed.report)
 }
 
 /// Whether all members that run have said what the specification in force asks of them: only then is

@@ -325,7 +325,7 @@ mod tests {
         for state in [Case::Primary, Case::Quorum] {
             let mut sight = case(state);
             let mut own = sight.members[0].clone();
-            let space = Some(Space { free_bytes: 5, total_bytes: 9 });
+            let space = Some(Space { free_bytes: 5, total_bytes: 9, inodes: None });
             (own.report.disks.data, own.report.disks.wal) = (space, space);
             let slot = ClientSlot { name: "cdc".to_owned(), logical: true, copied: true };
             own.report.slots = vec![slot];

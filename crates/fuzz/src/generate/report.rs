@@ -15,7 +15,7 @@ use crate::input::Input;
 
 fn space(input: &mut Input<'_>) -> Space {
     const GIB: u64 = 1 << 30;
-    Space { free_bytes: input.number(10 * GIB), total_bytes: input.number(100 * GIB) }
+    Space { free_bytes: input.number(10 * GIB), total_bytes: input.number(100 * GIB), inodes: None }
 }
 
 /// A report of `member`, the `number`th of its agent.

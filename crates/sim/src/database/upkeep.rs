@@ -108,7 +108,7 @@ impl SimDatabase {
         // A file system that hangs does not answer.
         let answers = |server: &Server, _| (!server.env().disk.hung).then_some(());
         self.machine.until(Duration::from_secs(60), answers).await;
-        let data = Space { free_bytes: self.free_bytes(), total_bytes: TOTAL_BYTES };
+        let data = Space { free_bytes: self.free_bytes(), total_bytes: TOTAL_BYTES, inodes: None };
         let aside = self.machine.lock().files.aside.clone();
         let (data_path, wal_path) = ("/data/pg".to_owned(), "/data/pg/pg_wal".to_owned());
         let disks = Disks { data: Some(data), wal: None };

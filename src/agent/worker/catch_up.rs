@@ -1,0 +1,87 @@
+//! Fetches WAL from another sealed member during a failover: see `domain::catch_up`.
+
+use std::time::Duration;
+
+use tracing::{info, warn};
+
+use super::{Pause, QUICK, Worker};
+use crate::agent::driver::{Database, Error, Seen};
+use crate::clock::Clock;
+use crate::domain::alarm::NoticeCode;
+use crate::domain::catch_up::{self, CatchUp};
+use crate::domain::reconcile::Process;
+use crate::domain::state::ClusterState;
+use crate::domain::types::Lsn;
+use crate::runtime::Runtime;
+use crate::session::Transport;
+
+/// A catch-up is aborted when it has neither received nor replayed anything for this long.
+const STALL_TIMEOUT: Duration = Duration::from_secs(4);
+/// The standby stays sealed for this long after a failure, so that the leader can use its evidence.
+const RETRY_BACKOFF: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
+    /// Carries out a catch-up if one is due. Whatever the outcome, the next step seals the standby again.
+    pub(super) async fn catch_up(&mut self, state: &ClusterState) -> Option<Pause> {
+        let order = catch_up::current(state)?;
+        let (promise, duty) = match &self.shared.lock().process {
+            Process::Sealed { promise, position: Some(own) } => {
+                (*promise, catch_up::duty(state, own)?)
+            }
+            _ => return None,
+        };
+        if self.shared.clock.now() < self.catch_up_at {
+            return None;
+        }
+        let (source, lsn) = (&order.source.member, order.source.lsn);
+        info!(member = %self.shared.member.name, %source, %lsn, "catching up");
+        self.shared.update(|inner| {
+            inner.process = Process::Sealed { promise, position: None };
+            inner.life.seen = None;
+        });
+        let work = self.shared.database.follow(&duty, &state.spec);
+        let outcome = match self.bounded("connecting to the source", QUICK, work).await {
+            Ok(()) => self.await_replay(order).await,
+            Err(error) => Err(error),
+        };
+        match outcome {
+            Ok(false) => {}
+            Ok(true) => {
+                let text = format!("fetched WAL up to {lsn} from {source} to be promoted instead");
+                self.shared.notice(NoticeCode::CaughtUp, text);
+            }
+            Err(error) => {
+                warn!(member = %self.shared.member.name, %source, %error, "catch-up failed");
+                self.catch_up_at = self.shared.clock.now().plus(RETRY_BACKOFF);
+            }
+        }
+        Some(Pause::None)
+    }
+
+    /// Waits until the WAL of the source is replayed. Returns `false` if the order became void.
+    async fn await_replay(&self, order: &CatchUp) -> Result<bool, Error> {
+        let (mut reached, mut moved_at) = ((Lsn(0), Lsn(0)), self.shared.clock.now());
+        loop {
+            let state = self.shared.state();
+            if *self.stop.borrow() || state.as_deref().and_then(catch_up::current) != Some(order) {
+                return Ok(false);
+            }
+            self.shared.look.notify_one();
+            RT::sleep(POLL_INTERVAL).await;
+            let (seen, now) = (self.shared.lock().life.seen.clone(), self.shared.clock.now());
+            if let Some(Seen::Standby { replay, flushed, .. }) = seen {
+                if replay >= order.source.lsn {
+                    return Ok(true);
+                }
+                if (replay, flushed) > reached {
+                    (reached, moved_at) = ((replay, flushed), now);
+                }
+            }
+            if now.since(moved_at) >= STALL_TIMEOUT {
+                let what = format!("the catch-up, stalled at {},", reached.0);
+                return Err(Error::TimedOut { what, seconds: STALL_TIMEOUT.as_secs() });
+            }
+        }
+    }
+}

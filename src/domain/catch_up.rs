@@ -1,0 +1,86 @@
+//! Catch-up during a failover: a sealed standby fetches the WAL that only a worse candidate has.
+//!
+//! The member with the most WAL may be unable to become primary, and its last records may be
+//! acknowledged commits. The leader then tells a healthy standby to stream them from it and to seal
+//! again. The grant that follows is an ordinary one, on the new evidence.
+//!
+//! The source is sealed for the next epoch, so its WAL of closed epochs is final and it acknowledges
+//! nothing to the old primary. The WAL of the standby is a prefix of it and only grows: evidence from
+//! before the catch-up understates what the standby has, and stays safe to use.
+
+use serde::{Deserialize, Serialize};
+
+use super::candidate::{Refusal, evidence_problem};
+use super::command::{Rejection, Reply};
+use super::desired::FollowDuty;
+use super::lineage::Relation;
+use super::mutant::{self, Mutant};
+use super::observation::Sealed;
+use super::state::ClusterState;
+use super::types::{Epoch, MemberName};
+
+/// The order to fetch WAL from another sealed member.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CatchUp {
+    /// The closed epoch. The order is void in any other.
+    pub epoch: Epoch,
+    /// The standby that fetches.
+    pub member: MemberName,
+    /// The member that has the WAL, and where that ends.
+    pub source: Sealed,
+}
+
+/// Whether `behind` can extend its WAL to that of `source` without discarding anything.
+pub fn is_possible(state: &ClusterState, behind: &Sealed, source: &Sealed) -> bool {
+    // WAL of an unrecorded promotion would disqualify the standby that received it.
+    let recorded = state.lineage.0.iter().any(|entry| entry.epoch == source.wal_epoch);
+    let relation = source.lineage.relation_of(&behind.lineage, behind.wal_epoch, behind.lsn);
+    recorded
+        && state.verify.is_none()
+        && behind.end() < source.end()
+        && (relation == Relation::Prefix || mutant::without(Mutant::CatchUpDiverged))
+}
+
+/// The order for the epoch that is closed now, if there is one.
+pub fn current(state: &ClusterState) -> Option<&CatchUp> {
+    let closed = state.tenure.as_ref().is_some_and(|tenure| tenure.closed.is_some());
+    state.catch_up.as_ref().filter(|order| closed && order.epoch == state.epoch)
+}
+
+/// How the sealed member `own` has to stream, if it was told to catch up and still lacks WAL.
+pub fn duty(state: &ClusterState, own: &Sealed) -> Option<FollowDuty> {
+    let source = &current(state).filter(|order| order.member == own.member)?.source;
+    if own.promised != state.epoch.next() || !is_possible(state, own, source) {
+        return None;
+    }
+    Some(FollowDuty {
+        epoch: source.wal_epoch,
+        primary: source.member.clone(),
+        address: state.members.get(&source.member)?.address.clone(),
+        lineage: source.lineage.clone(),
+        active: false,
+        counted: false,
+        private: state.current_sync().is_some_and(|config| config.private),
+        others: state.members.keys().filter(|name| **name != own.member).cloned().collect(),
+        upstream: None,
+        sources: Vec::new(),
+        delay_ms: 0,
+        restart: None,
+        copy_anew: None,
+        expendable: false,
+    })
+}
+
+/// Records the order. The caller has checked that its epoch is the closed one.
+pub(super) fn apply(state: &mut ClusterState, order: &CatchUp) -> Result<Reply, Rejection> {
+    let own_source = (order.member == order.source.member).then_some("it is its own source");
+    if let Some(why) = own_source.or_else(|| evidence_problem(state, &order.source)) {
+        let (member, why) = (order.source.member.clone(), why.to_owned());
+        return Err(Rejection::Candidate(Refusal::BadEvidence { member, why }));
+    }
+    if state.catch_up.as_ref() == Some(order) {
+        return Ok(Reply::Nothing);
+    }
+    state.catch_up = Some(order.clone());
+    Ok(Reply::Applied { operation: None })
+}

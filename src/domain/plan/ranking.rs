@@ -1,0 +1,205 @@
+//! The order of candidates by fitness, and catch-up where the fittest one lacks WAL.
+//!
+//! Fitness never overrides the read quorum: an unfit member stays a witness of the WAL that it has,
+//! and is promoted if nobody else can be.
+
+use std::cmp::Reverse;
+use std::time::Duration;
+
+use super::super::alarm::Alarm;
+use super::super::candidate::{self, Proof, Refusal};
+use super::super::catch_up::{self, CatchUp};
+use super::super::level::Level;
+use super::super::mutant::{self, Mutant};
+use super::super::observation::{Condition, Observations, Sealed};
+use super::super::operation::wished;
+use super::super::readiness;
+use super::super::state::ClusterState;
+use super::super::types::{BootTime, MemberName};
+use super::{Finding, Pass, TARGET_WAIT, fresh};
+
+/// How long a standby has to begin its catch-up.
+pub const CATCH_UP_START_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a catch-up that makes progress delays the next attempt with its source.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// What speaks against promoting a member, from least to most.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Handicap {
+    None,
+    /// A readiness check fails.
+    Unready,
+    /// No other standby can connect to it, so nobody would acknowledge its commits.
+    Unreachable,
+    /// Its promotion failed at this time. Members that all fail take turns.
+    Failed(BootTime),
+    /// Its disk is full. It is never promoted.
+    NoSpace,
+}
+
+/// The outcome of ranking the sealed members.
+pub(super) enum Selection {
+    /// Grant the next epoch to `chosen`.
+    Grant { evidence: Vec<Sealed>, chosen: Sealed },
+    /// A fitter member has to fetch WAL first.
+    CatchUp(CatchUp),
+}
+
+/// The failed readiness checks of a standby that count against it now.
+pub(super) fn readiness_failures<'a>(
+    state: &ClusterState,
+    observed: &'a Observations,
+    member: &MemberName,
+    now: BootTime,
+) -> Vec<&'a Alarm> {
+    let Some(own) = fresh(observed, member, now) else { return Vec::new() };
+    let primary = state.active_primary().and_then(|primary| fresh(observed, primary, now));
+    let is_up = |peer: &str| {
+        let peer = state.members.keys().find(|name| name.as_str() == peer);
+        match peer.and_then(|peer| fresh(observed, peer, now)).map(|o| &o.report.condition) {
+            Some(Condition::Standby(_)) => true,
+            Some(Condition::Primary(_)) => state.active_primary().is_some(),
+            _ => false,
+        }
+    };
+    readiness::failures(&own.report, primary.map(|o| &*o.report), is_up)
+}
+
+impl Pass<'_> {
+    fn handicap(&self, member: &MemberName) -> Handicap {
+        if !self.has_space(member) {
+            return Handicap::NoSpace;
+        }
+        // An operator who names the member overrides everything that was known at that time.
+        let naming = self.state.operation.as_ref().filter(|op| wished(op).as_ref() == Some(member));
+        let named_at = naming.and_then(|op| self.observed.operations_seen.get(&op.id));
+        if let Some(failed_at) = self.observed.gave_up.get(member)
+            && named_at.is_none_or(|named_at| failed_at >= named_at)
+            && !mutant::without(Mutant::FailedPromotionKeepsRank)
+        {
+            return Handicap::Failed(*failed_at);
+        }
+        if candidate::wish(self.state, self.wall).as_ref() == Some(member) {
+            return Handicap::None;
+        }
+        let failures = |name| readiness_failures(self.state, self.observed, name, self.now);
+        let is_standby = |name: &&MemberName| {
+            self.fresh(name).is_some_and(|o| matches!(o.report.condition, Condition::Standby(_)))
+        };
+        let peers = self.state.members.keys().filter(|name| *name != member).filter(is_standby);
+        let mut peers = peers.filter(|name| self.state.may_confirm(name, member)).peekable();
+        let is_about_it = |a: &&Alarm| readiness::unreachable_peer(a) == Some(member.as_str());
+        if peers.peek().is_some() && peers.all(|peer| failures(peer).iter().any(is_about_it)) {
+            Handicap::Unreachable
+        } else if failures(member).is_empty() {
+            Handicap::None
+        } else {
+            Handicap::Unready
+        }
+    }
+
+    /// Marks every member that is less fit than the fittest of those with the most WAL. Controllers of
+    /// all releases rank the mark last among equals.
+    pub(super) fn ranked(&self, evidence: &[Sealed]) -> Vec<Sealed> {
+        let end = evidence.iter().map(Sealed::end).max();
+        let longest = evidence.iter().filter(|sealed| Some(sealed.end()) == end);
+        let least = longest.map(|sealed| self.handicap(&sealed.member)).min();
+        let mark = |sealed: &Sealed| Sealed {
+            no_room: sealed.no_room || Some(self.handicap(&sealed.member)) > least,
+            ..sealed.clone()
+        };
+        evidence.iter().map(mark).collect()
+    }
+
+    /// Selects the fittest member that `proof` allows, now or after a catch-up.
+    pub(super) fn select(&self, sealed: &[Sealed], proof: Proof) -> Result<Selection, Refusal> {
+        let wish = candidate::wish(self.state, self.wall);
+        let grant = |evidence: &[Sealed]| {
+            let evidence = self.ranked(evidence);
+            let chosen = candidate::choose(self.state, &evidence, wish.as_ref(), proof)?.clone();
+            Ok::<_, Refusal>(Selection::Grant { evidence, chosen })
+        };
+        let everybody = self.ranked(sealed);
+        let longest = candidate::choose(self.state, &everybody, wish.as_ref(), proof)?;
+        let mut candidates: Vec<&Sealed> = sealed.iter().filter(|s| !s.no_room).collect();
+        candidates.sort_by_key(|s| (self.handicap(&s.member), Reverse(s.end())));
+        // Without the read quorum, leaving WAL behind loses commits. Only a member that cannot be
+        // promoted at all justifies that.
+        let lossless = proof == Proof::Quorum;
+        let hopeless = self.handicap(&longest.member) > Handicap::Unreachable;
+        for next in candidates {
+            let witnesses: Vec<Sealed> =
+                sealed.iter().filter(|s| s.end() <= next.end()).cloned().collect();
+            let direct = grant(&witnesses).ok();
+            if (direct.is_none() || !lossless)
+                && let Some(order) = self.catch_up_order(next, longest)
+            {
+                return Ok(Selection::CatchUp(order));
+            }
+            let allowed = lossless || hopeless || next.end() == longest.end();
+            if let Some(selection) = direct.filter(|_| allowed) {
+                return Ok(selection);
+            }
+        }
+        Err(Refusal::NoCandidate { epoch: self.state.epoch.next() })
+    }
+
+    /// Whether catch-up can be ordered at all.
+    pub(super) fn supports_catch_up(&self) -> bool {
+        self.observed.level >= Level::THIRD
+            && self.state.paused.is_none()
+            && !mutant::without(Mutant::NoCatchUp)
+    }
+
+    /// A catch-up is ordered once for each end of WAL: if it fails, the next candidate has its turn.
+    fn catch_up_order(&self, behind: &Sealed, source: &Sealed) -> Option<CatchUp> {
+        let tried = catch_up::current(self.state).is_some_and(|o| o.source.end() >= source.end());
+        let possible = catch_up::is_possible(self.state, behind, source);
+        (self.supports_catch_up() && possible && !tried).then(|| CatchUp {
+            epoch: self.state.epoch,
+            member: behind.member.clone(),
+            source: source.clone(),
+        })
+    }
+
+    /// The catch-up that is worth waiting for, if one is under way.
+    pub(super) fn awaited_catch_up(&self) -> Option<Finding> {
+        let order = catch_up::current(self.state)?;
+        let (_, seen) = self.observed.catch_up_seen.as_ref()?;
+        let timeout = match (self.sealed(&order.member), self.fresh(&order.member)) {
+            (Some(sealed), _) if sealed.end() >= order.source.end() => return None,
+            // Its agent seals it again as soon as the stream stalls.
+            (None, Some(o)) if o.report.condition == Condition::Starting => CATCH_UP_TIMEOUT,
+            _ => CATCH_UP_START_TIMEOUT,
+        };
+        (self.now.since(*seen) < timeout).then(|| catching_up(order))
+    }
+
+    /// A fitter standby than `chosen` that is about to be sealed, and is worth a short wait.
+    pub(super) fn awaited_fitter(&self, chosen: &MemberName) -> Option<Finding> {
+        let (_, closed) = self.observed.closed_seen?;
+        let handicap = self.handicap(chosen);
+        if handicap == Handicap::None || self.now.since(closed) >= TARGET_WAIT {
+            return None;
+        }
+        let is_sealing = |name: &MemberName| {
+            self.fresh(name).is_some_and(|o| match &o.report.condition {
+                Condition::Standby(view) => {
+                    view.counts
+                        && view.sealed.as_ref().is_none_or(|s| s.promised <= self.state.epoch)
+                }
+                Condition::Starting => true,
+                _ => false,
+            })
+        };
+        let eligible = self.state.members.iter().filter(|(_, member)| member.may_lead());
+        let mut names = eligible.map(|(name, _)| name);
+        let fitter = names.find(|name| is_sealing(name) && self.handicap(name) < handicap)?;
+        Some(Finding::AwaitingTarget { member: fitter.clone() })
+    }
+}
+
+pub(super) fn catching_up(order: &CatchUp) -> Finding {
+    let (member, source) = (order.member.clone(), order.source.member.clone());
+    Finding::CatchingUp { member, source, lsn: order.source.lsn }
+}

@@ -1,0 +1,187 @@
+//! Failover readiness: which checks a member runs and when, and what the leader makes of a failure.
+//!
+//! A failed check is an alarm whose subject names the check. A check that has not run or has timed
+//! out is not a failure.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use super::alarm::{Alarm, AlarmCode};
+use super::observation::Report;
+use super::types::{BootTime, MemberName};
+
+/// The requester of restarts that the leader starts for replaced binaries.
+pub const AUTOMATIC_RESTART: &str = "quorate (binaries replaced)";
+/// Start of the problem that a member reports after a failed promotion.
+pub const PROMOTION_FAILED: &str = "promotion failed";
+/// Subject of the alarm about an installation that a restart would not repair.
+pub const INSTALLATION: &str = "installation";
+
+/// Delay before a first failure is checked again.
+pub const RECHECK_DELAY: Duration = Duration::from_secs(2);
+/// Interval of a check that has failed, and the first backoff of one without a result.
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// Longest backoff. A backend that waits for a hung disk cannot be canceled, so they must not pile up.
+const BACKOFF_MAX: Duration = Duration::from_secs(600);
+/// With many databases or peers the intervals grow, so that each kind averages one check in this time.
+const SPACING: Duration = Duration::from_secs(3);
+/// Most alarms of one member: one missing locale can affect every database.
+const FAILURES_MAX: usize = 12;
+
+/// One check.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Check {
+    /// WAL replay is not paused.
+    Replay,
+    /// PostgreSQL can create and write a file in the data directory and in `pg_wal`.
+    Write,
+    /// A new replication connection to this peer succeeds.
+    Replication(MemberName),
+    /// This database opens, with its collation versions and its extension files.
+    Database(String),
+}
+
+impl Check {
+    /// The subject of its alarm.
+    pub fn subject(&self) -> String {
+        match self {
+            Self::Replay => "replay".to_owned(),
+            Self::Write => "write".to_owned(),
+            Self::Replication(peer) => format!("{REPLICATION}{peer}"),
+            Self::Database(name) => format!("{DATABASE}{name}"),
+        }
+    }
+
+    fn interval(&self) -> Duration {
+        Duration::from_secs(match self {
+            Self::Replay => 3,
+            Self::Write => 10,
+            Self::Replication(_) => 20,
+            Self::Database(_) => 30,
+        })
+    }
+
+    /// How long it must keep failing. A peer that has just stopped still looks alive for some seconds.
+    fn grace(&self) -> Duration {
+        match self {
+            Self::Replication(_) => Duration::from_secs(8),
+            _ => RECHECK_DELAY,
+        }
+    }
+}
+
+const REPLICATION: &str = "replication to ";
+const DATABASE: &str = "database ";
+
+/// The result of one run of a check.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Verdict {
+    /// It passed.
+    Passed,
+    /// It failed with this error.
+    Failed(String),
+    /// It timed out or was interrupted.
+    Unknown,
+}
+
+/// The checks of one member, with their results and due times.
+#[derive(Debug, Default)]
+pub struct Schedule(BTreeMap<Check, Entry>);
+
+#[derive(Debug, Default)]
+struct Entry {
+    due: BootTime,
+    failing_since: Option<BootTime>,
+    /// The error, once the failure has outlasted the grace period.
+    error: Option<String>,
+    backoff: Duration,
+}
+
+impl Schedule {
+    /// Keeps exactly these checks. New ones are due at once.
+    pub fn set_checks(&mut self, wanted: BTreeSet<Check>) {
+        self.0.retain(|check, _| wanted.contains(check));
+        for check in wanted {
+            self.0.entry(check).or_default();
+        }
+    }
+
+    /// The check to run now. Databases come last, since there can be thousands of them.
+    pub fn next(&self, now: BootTime) -> Option<&Check> {
+        let due = self.0.iter().filter(|(_, entry)| entry.due <= now);
+        let first = due.min_by_key(|(check, entry)| {
+            let unconfirmed = entry.failing_since.is_some() && entry.error.is_none();
+            (matches!(check, Check::Database(_)), !unconfirmed, entry.due)
+        });
+        first.map(|(check, _)| check)
+    }
+
+    /// Records a result, and schedules the next run.
+    pub fn record(&mut self, check: &Check, verdict: Verdict, now: BootTime) {
+        let kind = std::mem::discriminant(check);
+        let alike = self.0.keys().filter(|other| std::mem::discriminant(*other) == kind).count();
+        let spread = SPACING.saturating_mul(u32::try_from(alike).unwrap_or(u32::MAX));
+        let Some(entry) = self.0.get_mut(check) else { return };
+        let delay = match verdict {
+            Verdict::Passed => {
+                *entry = Entry::default();
+                check.interval().max(spread)
+            }
+            Verdict::Failed(error) => {
+                entry.backoff = Duration::ZERO;
+                let failing = now.since(*entry.failing_since.get_or_insert(now));
+                if failing < check.grace() {
+                    check.grace() - failing
+                } else {
+                    entry.error = Some(error);
+                    RETRY_INTERVAL.min(check.interval()).max(spread)
+                }
+            }
+            Verdict::Unknown => {
+                entry.backoff = (entry.backoff * 2).clamp(RETRY_INTERVAL, BACKOFF_MAX);
+                entry.backoff
+            }
+        };
+        entry.due = now.plus(delay);
+    }
+
+    /// The alarms of the checks that fail.
+    pub fn alarms(&self) -> Vec<Alarm> {
+        let alarm = |(check, entry): (&Check, &Entry)| {
+            Some(Alarm::about(AlarmCode::ReadinessCheck, check.subject(), entry.error.clone()?))
+        };
+        self.0.iter().filter_map(alarm).take(FAILURES_MAX).collect()
+    }
+}
+
+/// Whether the member runs binaries that were replaced on disk.
+pub fn has_replaced_binaries(report: &Report) -> bool {
+    report.alarms.iter().any(|alarm| alarm.code == AlarmCode::BinariesReplaced)
+}
+
+/// The failed checks that make a standby a worse candidate. `primary` is the report of the running
+/// primary, and `is_up` tells whether a peer's PostgreSQL runs now.
+pub fn failures<'a>(
+    standby: &'a Report,
+    primary: Option<&Report>,
+    is_up: impl Fn(&str) -> bool,
+) -> Vec<&'a Alarm> {
+    let counts = |alarm: &&Alarm| match (alarm.code, unreachable_peer(alarm)) {
+        (AlarmCode::BinariesReplaced, _) => true,
+        // A peer without a free WAL sender is not this member's fault, and raising the limit takes a
+        // switchover.
+        (_, Some(peer)) => is_up(peer) && !alarm.text.contains("max_wal_senders"),
+        // A database that has the same defect on the primary gets no worse.
+        (AlarmCode::ReadinessCheck, None) => {
+            let shared = primary.is_some_and(|primary| primary.alarms.contains(*alarm));
+            !(shared && alarm.subject.starts_with(DATABASE))
+        }
+        _ => false,
+    };
+    standby.alarms.iter().filter(counts).collect()
+}
+
+/// The peer that an alarm's member cannot replicate from, if the alarm is about that.
+pub fn unreachable_peer(alarm: &Alarm) -> Option<&str> {
+    alarm.subject.strip_prefix(REPLICATION).filter(|_| alarm.code == AlarmCode::ReadinessCheck)
+}
