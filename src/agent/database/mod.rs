@@ -40,6 +40,7 @@ mod address;
 mod adopt;
 mod archive;
 mod blame;
+mod canceled_commits;
 mod catalogue;
 mod conf;
 mod copy;
@@ -241,6 +242,8 @@ struct Life {
     next_start: next_start::Watch,
     /// Who calls itself a member.
     impostors: impostor::Watch,
+    /// Commits whose wait for synchronous standbys was interrupted.
+    canceled_commits: canceled_commits::Watch,
     /// Logins that a failover needs.
     logins: logins::Watch,
     /// Commits that were found to be weakened, and when that was looked for.

@@ -106,6 +106,7 @@ impl PgDatabase {
             let major = self.binaries.major();
             upkeep.alarms.extend(logical_slots(&mut session, &status, major, duty).await?);
             upkeep.alarms.extend(self.impostor_alarms());
+            upkeep.alarms.extend(self.canceled_commits().await);
         }
         match replay {
             Some(replay) => {

@@ -136,6 +136,12 @@ async fn the_quorum_shrinks_and_grows() {
         (cluster.journal.unknown() > unknown).then_some(())
     })
     .await;
+    until("the canceled commit raises an alarm", HEAL, || async {
+        let _ = conn.rows(cancel).await;
+        let raised = events(cluster, "alarm_raised").await;
+        raised.into_iter().find(|e| e["alarm"]["subject"] == "canceled commits")
+    })
+    .await;
     let status = cluster.leaders_status().await;
     assert_eq!(sync(&status).0, 1, "never below the floor: {status:?}");
 

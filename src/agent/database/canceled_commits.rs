@@ -1,0 +1,61 @@
+//! Raises an alarm when a commit's wait for synchronous standbys was interrupted.
+//!
+//! Such a commit is visible at once, and a failover can lose it. The proxy prevents that for its own
+//! clients. For direct connections PostgreSQL has no setting against it and keeps no counter, so the
+//! server log is the only evidence.
+
+use std::time::{Duration, Instant};
+
+use tracing::debug;
+
+use super::{PgDatabase, blocking, lock};
+use crate::domain::alarm::{Alarm, AlarmCode};
+use crate::postgres::logs::Logs;
+
+/// How long the alarm stays raised after the last interrupted wait: long enough for alert rules to fire.
+const RAISED_FOR: Duration = Duration::from_secs(5 * 60);
+
+/// PostgreSQL's warnings for a cancel request and for `pg_terminate_backend`. `lc_messages` is always `C`.
+const WARNINGS: [&str; 2] = [
+    "canceling wait for synchronous replication due to user request",
+    "canceling the wait for synchronous replication and terminating connection",
+];
+
+/// The position in the server log, and when it last showed an interrupted wait.
+#[derive(Debug, Default)]
+pub(super) struct Watch {
+    log: Option<Logs>,
+    last_seen: Option<Instant>,
+}
+
+impl PgDatabase {
+    /// Reads the lines logged since the last call. The first call only finds the end of the log.
+    pub(super) async fn canceled_commits(&self) -> Option<Alarm> {
+        let log = lock(&self.memory).life.canceled_commits.log.take();
+        let mut log = log.unwrap_or_else(|| Logs::new(self.settings.layout.log_dir.clone(), 0, 0));
+        let read = blocking(move || (log.read(), log)).await;
+
+        let mut memory = lock(&self.memory);
+        let watch = &mut memory.life.canceled_commits;
+        if let Ok((lines, log)) = read {
+            watch.log = Some(log);
+            match lines {
+                Ok(lines) if lines.iter().any(|line| is_interrupted_wait(&line.text)) => {
+                    watch.last_seen = Some(Instant::now());
+                }
+                Ok(_) => {}
+                Err(error) => debug!(%error, "cannot read the server log"),
+            }
+        }
+        let text = "a commit was canceled or terminated while it waited for synchronous standbys. \
+                    PostgreSQL shows such a commit at once, and a failover can lose it until a \
+                    standby has flushed it. Connect through the proxy, or make retries write \
+                    (ON CONFLICT DO UPDATE)";
+        let is_recent = watch.last_seen.is_some_and(|at| at.elapsed() < RAISED_FOR);
+        is_recent.then(|| Alarm::about(AlarmCode::WeakenedCommits, "canceled commits", text))
+    }
+}
+
+fn is_interrupted_wait(line: &str) -> bool {
+    line.contains("WARNING") && WARNINGS.iter().any(|warning| line.contains(warning))
+}
