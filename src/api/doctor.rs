@@ -112,5 +112,7 @@ fn voter(controller: &Controller) -> Voter {
         is_leader: controller.is_leader,
         silent: controller.last_contact,
         lag_entries: controller.lag_entries,
+        stalled: controller.stalled,
+        address: controller.address.clone(),
     }
 }

@@ -516,6 +516,7 @@ fn voters(hosts: &str) -> Vec<Voter> {
         is_leader: i == 0,
         silent: Some(Duration::from_millis(100)),
         lag_entries: Some(0),
+        ..Voter::default()
     };
     hosts.split_whitespace().enumerate().map(voter).collect()
 }
@@ -548,6 +549,12 @@ fn controllers_that_do_not_follow() {
     assert_eq!(never[0].node.as_deref(), Some("n3"));
     // How long ago is not known, and it has the log.
     assert_eq!(with(None, Some(0)), []);
+
+    let mut stalled = voters("x y z");
+    (stalled[1].lag_entries, stalled[1].stalled) = (Some(1), ms(9_000));
+    assert_eq!(group(&stalled), []);
+    stalled[1].stalled = ms(12_000);
+    assert!(group(&stalled)[0].what.contains("n2 answers but has accepted no Raft log entry"));
 }
 
 #[test]

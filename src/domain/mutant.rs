@@ -102,6 +102,12 @@ pub enum Mutant {
     BarrierSkipped,
     /// A read barrier answers those, too, who came after it had begun.
     BarrierShared,
+    /// The leader does not resend its log to a follower that was reverted to a snapshot.
+    RevertedNotResent,
+    /// A reverted controller votes for a candidate that lacks committed entries.
+    RevertedVotes,
+    /// A late reply to an earlier heartbeat confirms a read barrier.
+    LateReplyConfirms,
 
     // ---- controller, agent and session ----
     /// A leadership counts leases from the beginning of the one that the node had before.
@@ -120,6 +126,10 @@ pub enum Mutant {
     FrozenKeepsLease,
     /// An agent asks none but the controller that it asked first.
     AsksOneController,
+    /// Replies that take longer than a fixed timeout are discarded.
+    LateReplyDropped,
+    /// Followers do not forward requests to the leader.
+    NoForwarding,
 
     // ---- failsafe ----
     /// A primary goes on by its peers though one of them has not promised.

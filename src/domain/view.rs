@@ -94,6 +94,8 @@ pub struct Controller {
     pub last_contact: Option<Duration>,
     /// How many log entries it lacks; known on the leader.
     pub lag_entries: Option<u64>,
+    /// For how long it has answered without accepting the entries it lacks; known on the leader.
+    pub stalled: Option<Duration>,
 }
 
 /// What the leader has seen of one cluster.

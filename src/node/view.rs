@@ -161,6 +161,7 @@ impl<C: Clock> Writer<C> {
             is_leader: leader == Some(c.id),
             last_contact: None,
             lag_entries: None,
+            stalled: None,
             ..c.clone()
         };
         View {
@@ -226,6 +227,7 @@ fn members(
         is_leader: leader == Some(*id),
         last_contact: numbers.contacts.get(id).copied(),
         lag_entries: numbers.lag_entries.get(id).copied().flatten(),
+        stalled: numbers.stalled.get(id).copied(),
     };
     members.iter().map(one).collect()
 }

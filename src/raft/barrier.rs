@@ -16,6 +16,7 @@ use openraft::{AsyncRuntime, LinearizerOption};
 use super::error::{BarrierError, FatalReason, Leader};
 use super::role::{fatal_reason, own_leadership};
 use super::service::Core;
+use super::slow_peers::Acknowledgements;
 use super::state_machine::Applied;
 use crate::domain::mutant::{Mutant, without};
 use crate::watch;
@@ -49,10 +50,11 @@ impl<RT: AsyncRuntime> Barriers<RT> {
     pub(super) fn new(
         core: Core<RT>,
         applied: watch::Receiver<Arc<Applied>>,
+        acknowledgements: Acknowledgements,
         run_max: Duration,
     ) -> Arc<Self> {
         let run = move || -> BoxFuture<'static, Outcome> {
-            Box::pin(read_index(core.clone(), applied.clone(), run_max))
+            Box::pin(read_index(core.clone(), applied.clone(), acknowledgements.clone(), run_max))
         };
         Self::by(Box::new(run), run_max)
     }
@@ -103,8 +105,10 @@ impl<RT: AsyncRuntime> Barriers<RT> {
 async fn read_index<RT: AsyncRuntime>(
     core: Core<RT>,
     mut applied: watch::Receiver<Arc<Applied>>,
+    acknowledgements: Acknowledgements,
     wait_max: Duration,
 ) -> Outcome {
+    let begun = acknowledgements.mark();
     // An acknowledgement must not be older than now: never a clock-based lease.
     let how = LinearizerOption::new(Some(Duration::ZERO), true).with_wait_timeout(wait_max);
     let point = match core.get_read_log_id(how).await {
@@ -119,6 +123,16 @@ async fn read_index<RT: AsyncRuntime>(
         }
         Err(RaftError::Fatal(e)) => return Err(BarrierError::Fatal(fatal_reason(&e))),
     };
+    if acknowledgements.substituted_since(begun) && !without(Mutant::LateReplyConfirms) {
+        // openraft may have counted the reply to a heartbeat from before this barrier.
+        let (own, configs) = {
+            let metrics = core.metrics();
+            let m = metrics.borrow_watched();
+            (m.id, m.membership_config.membership().get_joint_config().clone())
+        };
+        let leader = (own, point.committed_leader_id().term);
+        acknowledgements.majority_after(begun, leader, &configs).await;
+    }
     let index = point.index();
     let applied = applied
         .wait_for(|a| a.index >= index)

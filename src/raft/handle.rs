@@ -3,8 +3,8 @@
 //! Owns proposing, read barriers, the view of state and role, and the end of it.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
@@ -21,6 +21,8 @@ use super::record;
 use super::removal::Greeter;
 use super::role::{Role, fatal_reason};
 use super::service::{Core, Service};
+use super::slow_peers::Acknowledgements;
+use super::stalls::Stalls;
 use super::state_machine::Applied;
 use super::types::{Asked, Peer, Proposal};
 use crate::domain::access::Caller;
@@ -42,6 +44,8 @@ pub(super) struct Shared<RT: AsyncRuntime> {
     pub(super) applied: watch::Receiver<Arc<Applied>>,
     pub(super) role: watch::Receiver<Role>,
     pub(super) barriers: Arc<Barriers<RT>>,
+    pub(super) acknowledgements: Acknowledgements,
+    pub(super) stalls: Mutex<Stalls<RT::Instant>>,
     pub(super) log: LogStore<RT>,
     pub(super) monitor: Arc<AppendMonitor<RT>>,
     /// How long the last proposal took until it was agreed on, in microseconds; 0 for none yet.
@@ -94,6 +98,8 @@ pub struct Metrics {
     pub contacts: BTreeMap<u64, Duration>,
     /// On a leader: how many entries each other member is behind; `None` is not known yet.
     pub lag_entries: BTreeMap<u64, Option<u64>>,
+    /// On a leader: for how long each member that answers and lacks entries has accepted none.
+    pub stalled: BTreeMap<u64, Duration>,
     /// How long the last append to the own log took until it was on disk.
     pub append_latency: Duration,
     /// How long the last proposal of this node took until it was agreed on; zero before the first.
@@ -275,7 +281,17 @@ impl<RT: AsyncRuntime> Handle<RT> {
         let lag = |matched: &Option<super::types::LogId>| {
             matched.map(|id| end.saturating_sub(id.index + 1))
         };
+        let answers = |id: &u64| {
+            let at = m.heartbeat.as_ref().and_then(|heard| heard.get(id)?.as_deref().copied());
+            at.is_some_and(|at| now.saturating_duration_since(at) <= self.0.contact_max)
+        };
+        let lagging = m.replication.iter().flatten();
+        let lagging = lagging.filter(|(id, at)| **id != m.id && lag(at) != Some(0) && answers(id));
+        let lagging = lagging.map(|(id, matched)| (*id, matched.map(|entry| entry.index)));
+        let stalled =
+            self.0.stalls.lock().unwrap_or_else(PoisonError::into_inner).update(lagging, now);
         Metrics {
+            stalled,
             state: format!("{:?}", m.state).to_lowercase(),
             term: m.current_term,
             last_log: m.last_log_index,

@@ -98,6 +98,13 @@ impl KvMem {
         self.lock().failed = Some(error);
     }
 
+    /// An independent copy of the durable contents, like a snapshot of the disk.
+    pub fn snapshot(&self) -> KvMem {
+        let image = self.lock().durable.clone();
+        let inner = Inner { readable: image.clone(), durable: image, ..Inner::default() };
+        KvMem { inner: Arc::new(Mutex::new(inner)), on_submit: None }
+    }
+
     /// What a crash leaves: the durable image and the first `keep` of the writes that no sync has
     /// covered. The reports of the rest are dropped, and this handle is not to be used any more.
     pub fn crash(&self, keep: usize) -> KvMem {

@@ -15,6 +15,7 @@
 
 pub mod append_monitor;
 mod barrier;
+mod commit_floor;
 #[cfg(not(quorate_sim))]
 pub mod disk;
 pub mod error;
@@ -46,7 +47,9 @@ mod role;
 #[cfg(not(quorate_sim))]
 pub mod runtime;
 mod service;
+mod slow_peers;
 mod snapshot;
+mod stalls;
 mod start;
 pub mod state_machine;
 mod transfer;

@@ -1,7 +1,7 @@
 //! The client side of Raft's RPCs.
 //!
 //! Owns how openraft's requests become messages to a peer and what each failure means to openraft.
-//! Every call ends within the soft limit that openraft gives; nothing here dials.
+//! Every call has a deadline; nothing here dials.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
@@ -20,9 +20,11 @@ use openraft::{AsyncRuntime, OptionalSend, RaftNetworkFactory, RaftNetworkV2};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::commit_floor::CommitFloor;
 use super::fitness;
 use super::generation::Standing;
 use super::identity::PeerStores;
+use super::slow_peers::{Acknowledgements, Heartbeats};
 use super::types::{Peer, Snapshot, SnapshotMeta, TypeConfig, Vote};
 use super::wire::{
     self, CHUNK_BYTES, Chunk, ChunkReply, Header, Method, Refusal, SNAPSHOT_BYTES_MAX, StoreId,
@@ -75,6 +77,8 @@ pub struct Caller<T> {
     /// Peers whose refusal was logged: it comes again with every heartbeat.
     warned: Mutex<BTreeSet<u64>>,
     fitness: fitness::Shared,
+    pub(super) floor: CommitFloor,
+    pub(super) acknowledgements: Acknowledgements,
 }
 
 impl<T: Transport> Caller<T> {
@@ -92,6 +96,8 @@ impl<T: Transport> Caller<T> {
             members,
             warned: Mutex::default(),
             fitness: fitness::Shared::default(),
+            floor: CommitFloor::default(),
+            acknowledgements: Acknowledgements::default(),
         }
     }
 
@@ -163,27 +169,35 @@ impl<T: Transport> Caller<T> {
 }
 
 /// Makes clients for openraft.
-pub struct NetworkFactory<T>(pub Arc<Caller<T>>);
+pub struct NetworkFactory<T> {
+    pub(super) caller: Arc<Caller<T>>,
+    pub(super) append_timeout: Duration,
+}
+
+type AppendReply<RT> = AppendEntriesResponse<TypeConfig<RT>>;
 
 impl<RT: AsyncRuntime, T: Transport> RaftNetworkFactory<TypeConfig<RT>> for NetworkFactory<T> {
-    type Network = Client<T>;
+    type Network = Client<T, AppendReply<RT>>;
 
-    async fn new_client(&mut self, target: u64, node: &Peer) -> Client<T> {
+    async fn new_client(&mut self, target: u64, node: &Peer) -> Self::Network {
         // The configured address wins over the one in the log: a moved controller is reached where
         // it is now.
-        let peer = self.0.members.get(&target).unwrap_or(node).clone();
-        Client { caller: self.0.clone(), target, peer }
+        let peer = self.caller.members.get(&target).unwrap_or(node).clone();
+        let (caller, append_timeout) = (self.caller.clone(), self.append_timeout);
+        Client { caller, target, peer, append_timeout, heartbeats: Heartbeats::default() }
     }
 }
 
-/// Talks to one peer.
-pub struct Client<T> {
+/// Talks to one peer. `A` is the reply to an append.
+pub struct Client<T, A> {
     caller: Arc<Caller<T>>,
     target: u64,
     peer: Peer,
+    append_timeout: Duration,
+    heartbeats: Heartbeats<A>,
 }
 
-impl<T: Transport> Client<T> {
+impl<T: Transport, A> Client<T, A> {
     fn refuse_in_silence<RT: AsyncRuntime>(&self) -> Result<(), RPCError<TypeConfig<RT>>> {
         if self.caller.fitness.get().quiet {
             let why = "this leader is quiet, so that another can be elected";
@@ -222,6 +236,11 @@ impl<T: Transport> Client<T> {
         rpc: &VoteRequest<TypeConfig<RT>>,
         option: &RPCOption,
     ) -> Result<VoteResponse<TypeConfig<RT>>, RPCError<TypeConfig<RT>>> {
+        self.caller.floor.initialized().await;
+        if !self.caller.floor.admits_candidate(rpc.last_log_id) {
+            let why = "this controller lacks committed entries and cannot be elected";
+            return Err(RPCError::Unreachable(Unreachable::from_string(why)));
+        }
         self.ask_within(method, rpc, option.hard_ttl(), option, RPCTypes::Vote).await
     }
 
@@ -285,7 +304,7 @@ impl<T: Transport> Client<T> {
     }
 }
 
-impl<RT: AsyncRuntime, T: Transport> RaftNetworkV2<TypeConfig<RT>> for Client<T> {
+impl<RT: AsyncRuntime, T: Transport> RaftNetworkV2<TypeConfig<RT>> for Client<T, AppendReply<RT>> {
     type SnapshotData = Vec<u8>;
 
     async fn append_entries(
@@ -294,7 +313,31 @@ impl<RT: AsyncRuntime, T: Transport> RaftNetworkV2<TypeConfig<RT>> for Client<T>
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig<RT>>, RPCError<TypeConfig<RT>>> {
         self.refuse_in_silence()?;
-        self.ask::<RT, _, _>(Method::Append, &rpc, &option, RPCTypes::AppendEntries).await
+        let (subject, is_heartbeat) = ((rpc.vote, rpc.prev_log_id), rpc.entries.is_empty());
+        let (caller, target, peer) = (self.caller.clone(), self.target, self.peer.clone());
+        let timeout =
+            if without(Mutant::LateReplyDropped) { option.soft_ttl() } else { self.append_timeout };
+        let request = async move {
+            let (term, number) = (rpc.vote.leader_id.term, caller.acknowledgements.next_number());
+            let to = (target, &peer);
+            let reply =
+                caller.ask::<RT, _, AppendReply<RT>>(to, Method::Append, (&rpc, &[]), timeout);
+            let (_, reply) = reply.await?;
+            if !matches!(reply, AppendEntriesResponse::HigherVote(_)) {
+                caller.acknowledgements.accept(target, term, number);
+            }
+            Ok::<_, AskError>(reply)
+        };
+        let reply = if is_heartbeat {
+            let exchange =
+                self.heartbeats.exchange::<RT>(subject, Box::pin(request), option.soft_ttl());
+            let (reply, substituted) = exchange.await;
+            self.caller.acknowledgements.note_heartbeat(target, substituted);
+            reply
+        } else {
+            request.await
+        };
+        reply.map_err(|e| self.rpc_error(e, &option, RPCTypes::AppendEntries))
     }
 
     async fn vote(

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use openraft::{Config, ConfigError, SnapshotPolicy};
 
+use super::commit_floor;
 use super::types::Peer;
 use crate::domain::level::Level;
 use crate::domain::mutant::{Mutant, without};
@@ -27,7 +28,7 @@ pub struct Options {
     pub may_found: bool,
     /// Name of the control plane; strangers are refused.
     pub control_plane: String,
-    /// Time between two heartbeats of a leader. Also bounds one append to a follower.
+    /// Time between two heartbeats of a leader.
     pub heartbeat: Duration,
     /// Least time without a leader until an election.
     pub election_min: Duration,
@@ -80,7 +81,11 @@ impl Options {
             // A leader that comes back as leader without an election may have lost an entry that
             // it had already sent, and would write another one under the same log id.
             enable_leader_restore: Some(without(Mutant::LeaderRestored)),
-            allow_log_reversion: Some(false),
+            // A follower that was reverted to a snapshot gets the log again. `commit_floor` keeps it
+            // from electing a candidate that lacks what it forgot.
+            allow_log_reversion: Some(
+                !without(Mutant::RevertedNotResent) && !commit_floor::is_testing_durability(),
+            ),
             install_snapshot_timeout: 10_000,
             max_payload_entries: 256,
             snapshot_policy: SnapshotPolicy::LogsSinceLast(self.snapshot_entries),
@@ -108,6 +113,11 @@ impl Options {
     /// other. The longer it is, the slower a disk may be that votes.
     pub(super) fn vote_max(&self) -> Duration {
         (self.election_max / 2 * 7 / 10).max(self.election_min / 2)
+    }
+
+    /// Timeout of one append or heartbeat. A read barrier takes at most `election_max`.
+    pub(super) fn append_timeout(&self) -> Duration {
+        self.election_max * 3 / 4
     }
 
     /// Digest of the initial members, for comparison between nodes.

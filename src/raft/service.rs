@@ -7,11 +7,13 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
+use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{Fatal, RaftError};
 use openraft::raft::{AppendEntriesRequest, SnapshotResponse, TransferLeaderRequest, VoteRequest};
 use openraft::{AsyncRuntime, Instant, Raft};
 use serde::Serialize;
 
+use super::commit_floor::CommitFloor;
 use super::identity::PeerStores;
 use super::log_store::LogStore;
 use super::network::Identity;
@@ -44,6 +46,7 @@ struct Inner<RT: AsyncRuntime> {
     members_digest: u32,
     peers: Arc<PeerStores>,
     log: LogStore<RT>,
+    floor: CommitFloor,
     core: OnceLock<Core<RT>>,
     /// The state that is applied here, once the core runs.
     applied: OnceLock<watch::Receiver<Arc<Applied>>>,
@@ -68,6 +71,7 @@ impl<RT: AsyncRuntime> Service<RT> {
         members_digest: u32,
         peers: Arc<PeerStores>,
         log: LogStore<RT>,
+        floor: CommitFloor,
     ) -> Self {
         let (core, applied) = (OnceLock::new(), OnceLock::new());
         let (heard, incoming) = (Mutex::default(), Mutex::default());
@@ -76,6 +80,7 @@ impl<RT: AsyncRuntime> Service<RT> {
             members_digest,
             peers,
             log,
+            floor,
             core,
             applied,
             heard,
@@ -151,7 +156,10 @@ impl<RT: AsyncRuntime> Service<RT> {
             let peer = |(id, n): (&u64, &Node)| {
                 (*id, Peer { name: n.name.clone(), address: n.address.clone() })
             };
+            let committed =
+                self.0.core.get().and_then(|core| core.metrics().borrow_watched().local_committed);
             let reply = HelloReply {
+                committed: committed.max(self.0.floor.get()),
                 established: self.0.log.is_established(),
                 known: self.0.peers.get(header.from),
                 members: self.0.members_digest,
@@ -177,18 +185,23 @@ impl<RT: AsyncRuntime> Service<RT> {
             self.hear();
         }
         let to = header.from;
+        self.0.floor.initialized().await;
         match method {
             Method::Hello => Err(Refusal::Malformed("hello".to_owned())),
             Method::Append => {
                 let request: AppendEntriesRequest<TypeConfig<RT>> = message.body()?;
+                self.admit_leader(core, &request.vote)?;
+                self.0.floor.raise(request.leader_commit);
                 self.encode(to, &Ok(core.append_entries(request).await.map_err(|e| raft(&e))?))
             }
             Method::Vote => {
                 let request: VoteRequest<TypeConfig<RT>> = message.body()?;
+                self.admit_candidate(core, &request)?;
                 self.encode(to, &Ok(core.vote(request).await.map_err(|e| raft(&e))?))
             }
             Method::PreVote => {
                 let request: VoteRequest<TypeConfig<RT>> = message.body()?;
+                self.admit_candidate(core, &request)?;
                 self.encode(to, &Ok(core.pre_vote(request).await.map_err(|e| raft(&e))?))
             }
             Method::TransferLeader => {
@@ -198,9 +211,35 @@ impl<RT: AsyncRuntime> Service<RT> {
             }
             Method::Snapshot => {
                 let chunk: Chunk<(Vote, SnapshotMeta)> = message.body()?;
+                self.admit_leader(core, &chunk.about.0)?;
                 self.encode(to, &Ok(self.take_chunk(core, to, chunk, message.raw).await?))
             }
         }
+    }
+
+    /// Refuses a deposed leader that the core would accept because it has forgotten a later term.
+    fn admit_leader(&self, core: &Core<RT>, vote: &Vote) -> Result<(), Refusal> {
+        let term = vote.leader_id.term;
+        if self.0.floor.admits_term(term) || core.metrics().borrow_watched().current_term > term {
+            return Ok(());
+        }
+        Err(Refusal::NotReady("a later term has committed entries".to_owned()))
+    }
+
+    /// Refuses a candidate that lacks a committed entry. If the own log has the entry the core does
+    /// that, and its reply tells the candidate more.
+    fn admit_candidate(
+        &self,
+        core: &Core<RT>,
+        request: &VoteRequest<TypeConfig<RT>>,
+    ) -> Result<(), Refusal> {
+        let floor = &self.0.floor;
+        if floor.admits_candidate(request.last_log_id)
+            || floor.admits_candidate(core.metrics().borrow_watched().local_committed)
+        {
+            return Ok(());
+        }
+        Err(Refusal::NotReady("the candidate lacks committed entries".to_owned()))
     }
 
     async fn take_chunk(

@@ -4,7 +4,7 @@
 //! the group, core, tasks. Two steps, because the service has to be reachable before the second
 //! can end.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use openraft::errors::{InitializeError, RaftError};
 use openraft::{AsyncRuntime, Config, Raft};
@@ -24,6 +24,7 @@ use super::quiet;
 use super::removal;
 use super::role::{self, fatal_reason};
 use super::service::Service;
+use super::stalls::Stalls;
 use super::state_machine::StateMachine;
 use super::unwritten;
 use super::watchdog::{self, Times};
@@ -80,8 +81,8 @@ pub async fn open<RT: AsyncRuntime, T: Transport>(
     let identity =
         Identity { control_plane, node_id, store: own_store, standing: own_standing, level };
     let digest = options.members_digest();
-    let service = Service::new(identity.clone(), digest, peers.clone(), log.clone());
-    let caller = Arc::new(Caller::new(transport, identity, peers, members));
+    let caller = Arc::new(Caller::new(transport, identity.clone(), peers.clone(), members));
+    let service = Service::new(identity, digest, peers, log.clone(), caller.floor.clone());
     let identity = keeper;
     Ok(Starting { options, config, engine, clock, caller, log, store, service, standing, identity })
 }
@@ -108,12 +109,19 @@ impl<RT: AsyncRuntime, T: Transport> Starting<RT, T> {
             identity.join::<RT>(generation).await?;
             standing.settle(generation);
             tracing::info!(node_id, found, "this controller's store is empty, taking part now");
+        } else {
+            let mut peers = options.learned.clone();
+            peers.extend(members.clone());
+            peers.remove(node_id);
+            let hello = Hello { members: options.members_digest(), asks_disk: false };
+            caller.floor.initialize::<RT, T>(caller.clone(), peers, store.clone(), hello);
         }
         let (machine, applied) = StateMachine::open(engine.clone())?;
         machine.check_reaches(&log)?;
         let machine = machine.of(identity.clone());
         let fitness = caller.fitness();
-        let network = NetworkFactory(caller.clone());
+        let network =
+            NetworkFactory { caller: caller.clone(), append_timeout: options.append_timeout() };
         let core = Raft::new(*node_id, config, network, log.clone(), machine)
             .await
             .map_err(|e| StartError::Fatal(fatal_reason(&e)))?;
@@ -177,7 +185,14 @@ impl<RT: AsyncRuntime, T: Transport> Starting<RT, T> {
             heard_max: HEARD_HEARTBEATS * options.heartbeat,
             node_id: *node_id,
             command_bytes_max: options.command_bytes_max,
-            barriers: Barriers::new(core.clone(), applied.clone(), options.election_max),
+            barriers: Barriers::new(
+                core.clone(),
+                applied.clone(),
+                caller.acknowledgements.clone(),
+                options.election_max,
+            ),
+            acknowledgements: caller.acknowledgements.clone(),
+            stalls: Mutex::new(Stalls::new()),
             core,
             members: options.members,
             level: options.level,

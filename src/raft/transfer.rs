@@ -29,7 +29,9 @@ impl<RT: AsyncRuntime> Handle<RT> {
     }
 
     fn answers(&self, metrics: &Metrics, id: u64) -> bool {
-        metrics.contacts.get(&id).is_some_and(|since| *since <= self.0.heard_max)
+        // A slow peer may be unable to collect votes in time.
+        !self.0.acknowledgements.is_slow(id)
+            && metrics.contacts.get(&id).is_some_and(|since| *since <= self.0.heard_max)
     }
 
     /// Hands the leadership to `to`, which must answer and be up to date: else nothing is changed.

@@ -193,6 +193,9 @@ pub struct HelloReply {
     /// Whether its disk has just taken a write, where that was asked.
     #[serde(default)]
     pub writes: bool,
+    /// The newest entry that it knows to be committed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub committed: Option<super::types::LogId>,
 }
 
 /// Where a piece belongs in a snapshot.

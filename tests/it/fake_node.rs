@@ -256,6 +256,7 @@ fn view() -> View {
         is_leader: id == 1,
         last_contact,
         lag_entries: Some(0),
+        stalled: None,
     };
     let second = controller(2, "n2", Some(Duration::from_millis(40)));
     View {

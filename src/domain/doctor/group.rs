@@ -10,6 +10,9 @@ const SILENT: Duration = Duration::from_secs(5);
 /// A controller that lacks so many entries of the log is behind.
 const BEHIND_ENTRIES: u64 = 1000;
 
+/// A controller that answers but accepts no entry for this long is reported.
+const STALL_MAX: Duration = Duration::from_secs(10);
+
 /// A voter of the control plane, as the leader sees it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Voter {
@@ -23,6 +26,10 @@ pub struct Voter {
     pub silent: Option<Duration>,
     /// How many entries of the log it lacks; `None` where it was never heard of.
     pub lag_entries: Option<u64>,
+    /// For how long it has answered without accepting the entries it lacks.
+    pub stalled: Option<Duration>,
+    /// The address at which the leader contacts it.
+    pub address: String,
 }
 
 /// What is wrong with the controllers.
@@ -76,9 +83,23 @@ fn hosts(voters: &[Voter], found: &mut Vec<Diagnosis>) {
 
 fn follows(voter: &Voter, found: &mut Vec<Diagnosis>) {
     let check = "control-plane.follows";
+    let Voter { name, address, .. } = voter;
+    if let Some(stalled) = voter.stalled.filter(|stalled| *stalled > STALL_MAX) {
+        let what = format!(
+            "controller {name} answers but has accepted no Raft log entry for {} s: it does not \
+             count toward a majority",
+            stalled.as_secs()
+        );
+        let todo = format!(
+            "check the log of hanode and the disk on {name}, and restart hanode there; if that does \
+             not help, replace the controller as docs/nodes.md describes"
+        );
+        found.push(Diagnosis { node: Some(name.clone()), ..Diagnosis::warning(check, what, todo) });
+        return;
+    }
     let todo = format!(
-        "see that hanode runs on {}, and that its address can be reached from the leader",
-        voter.name
+        "see that hanode runs on {name}, and that the leader can reach it at {address}; if its \
+         address has changed, update [[controller]] on the other controllers and restart them"
     );
     let what = match (voter.silent, voter.lag_entries) {
         (Some(silent), _) if silent > SILENT => {

@@ -33,6 +33,7 @@ impl Case {
             is_leader: n == 0,
             silent: Some(Duration::ZERO),
             lag_entries: Some(0),
+            ..Voter::default()
         };
         let voters = nodes.enumerate().map(voter).collect();
         let observations = Observations { begun: Some(at_ms(0)), ..Observations::default() };

@@ -185,6 +185,7 @@ impl Seat {
             learners,
             contacts: followers.iter().filter_map(contact).collect(),
             lag_entries: followers.iter().map(|(id, (lag, _))| (*id, *lag)).collect(),
+            stalled: std::collections::BTreeMap::new(),
             append_latency: Duration::ZERO,
             commit_latency: Duration::ZERO,
             disk_stalled: self.fitness().get().disk_stalled,

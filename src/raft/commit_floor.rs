@@ -1,0 +1,103 @@
+//! Protects elections from a controller whose store was reverted to a snapshot.
+//!
+//! Such a controller has forgotten entries that it acknowledged and votes that it cast, and cannot
+//! tell from its own disk. So every controller tracks the newest entry that it knows to be committed,
+//! from a leader's appends and from its peers at startup. It supports no candidate whose log ends
+//! before that entry, itself included, and no leader of an earlier term. With an intact store these
+//! rules only refuse what a majority would refuse anyway.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use openraft::AsyncRuntime;
+
+use super::network::Caller;
+use super::types::{LogId, Peer};
+use super::wire::{Hello, HelloReply, Method, StoreId, Transport};
+use crate::domain::mutant::{Mutant, without};
+use crate::watch;
+
+/// Maximum time that a starting controller delays Raft requests for a peer that is down.
+const STARTUP_DELAY_MAX: Duration = Duration::from_millis(300);
+/// Replies that arrive after the startup delay still raise the floor.
+const HELLO_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Mutants that lose votes or entries. The handling of reverted stores would hide them.
+pub(super) fn is_testing_durability() -> bool {
+    use Mutant::{AppendNotSynced, LeaderRestored, OtherStoreAdmitted, VoteNotSynced};
+    [AppendNotSynced, LeaderRestored, OtherStoreAdmitted, VoteNotSynced].into_iter().any(without)
+}
+
+/// The newest entry known to be committed. Clones share it.
+#[derive(Debug, Clone, Default)]
+pub(super) struct CommitFloor {
+    committed: watch::Sender<Option<LogId>>,
+    asking_peers: watch::Sender<bool>,
+}
+
+impl CommitFloor {
+    pub(super) fn get(&self) -> Option<LogId> {
+        self.committed.get()
+    }
+
+    pub(super) fn raise(&self, committed: Option<LogId>) {
+        if without(Mutant::RevertedVotes) || is_testing_durability() {
+            return;
+        }
+        self.committed.send_if_modified(|known| {
+            *known = committed.max(*known);
+            false
+        });
+    }
+
+    /// Whether a candidate whose log ends here may have every committed entry.
+    pub(super) fn admits_candidate(&self, last: Option<LogId>) -> bool {
+        last >= self.get()
+    }
+
+    /// Whether no later term is known to have committed an entry.
+    pub(super) fn admits_term(&self, term: u64) -> bool {
+        self.get().is_none_or(|committed| term >= committed.leader_id.term)
+    }
+
+    /// Waits until the peers were asked at startup.
+    pub(super) async fn initialized(&self) {
+        if self.asking_peers.get() {
+            let _ = self.asking_peers.subscribe().wait_for(|asking| !*asking).await;
+        }
+    }
+
+    /// Asks the peers for their committed entry, in the background.
+    pub(super) fn initialize<RT: AsyncRuntime, T: Transport>(
+        &self,
+        caller: Arc<Caller<T>>,
+        peers: BTreeMap<u64, Peer>,
+        store: StoreId,
+        hello: Hello,
+    ) {
+        self.asking_peers.send_replace(true);
+        let floor = self.clone();
+        let asking = RT::spawn(async move {
+            let (caller, floor, store, hello) = (&caller, &floor, &store, &hello);
+            let replies = peers.iter().map(|(id, peer)| async move {
+                let to = (*id, peer);
+                let reply =
+                    caller.ask::<RT, _, HelloReply>(to, Method::Hello, (hello, &[]), HELLO_TIMEOUT);
+                // A peer that does not know this store may belong to another group.
+                if let Ok((_, reply)) = reply.await
+                    && reply.known.as_ref() == Some(store)
+                {
+                    floor.raise(reply.committed);
+                }
+            });
+            join_all(replies).await;
+        });
+        let floor = self.clone();
+        drop(RT::spawn(async move {
+            let _ = RT::timeout(STARTUP_DELAY_MAX, asking).await;
+            floor.asking_peers.send_replace(false);
+        }));
+    }
+}

@@ -1,0 +1,182 @@
+//! Keeps a leader working when its peers reply more slowly than the heartbeat interval.
+//!
+//! openraft abandons a heartbeat after one interval, so it would never see such a peer acknowledge
+//! one. [`Heartbeats`] keeps abandoned requests open and returns a late reply for the next identical
+//! heartbeat. openraft then dates the acknowledgement too late, which must not confirm a read
+//! barrier. [`Acknowledgements`] records the true order, and the barrier checks it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::{Mutex, PoisonError};
+use std::task::Poll;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use openraft::AsyncRuntime;
+
+use super::network::AskError;
+use super::types::{LogId, Vote};
+use crate::watch;
+
+/// The parts of a heartbeat that determine its reply: the vote and the previous entry.
+type Subject = (Vote, Option<LogId>);
+type Request<R> = BoxFuture<'static, Result<R, AskError>>;
+
+/// The unanswered heartbeats to one peer, oldest first.
+pub(super) struct Heartbeats<R>(
+    // Never contended: the mutex only makes the futures `Sync`.
+    Mutex<Vec<(Subject, Request<R>)>>,
+);
+
+impl<R> Default for Heartbeats<R> {
+    fn default() -> Self {
+        Self(Mutex::default())
+    }
+}
+
+impl<R: Send> Heartbeats<R> {
+    /// Returns the reply to `request`. If that takes longer than `wait`, returns the reply to an earlier
+    /// identical request instead, and `true`. The request stays open when this future is dropped.
+    pub(super) async fn exchange<RT: AsyncRuntime>(
+        &mut self,
+        subject: Subject,
+        request: Request<R>,
+        wait: Duration,
+    ) -> (Result<R, AskError>, bool) {
+        let open = self.0.get_mut().unwrap_or_else(PoisonError::into_inner);
+        open.push((subject, request));
+        let mut timer = pin!(RT::sleep(wait));
+        let (mut overdue, mut late) = (false, None);
+        poll_fn(|cx| {
+            let newest = open.len() - 1;
+            for i in (0..=newest).rev() {
+                let Poll::Ready(reply) = open[i].1.as_mut().poll(cx) else { continue };
+                let (of, _) = open.remove(i);
+                if i == newest {
+                    return Poll::Ready((reply, false));
+                }
+                if of == subject && reply.is_ok() {
+                    late = Some(reply);
+                }
+            }
+            overdue = overdue || timer.as_mut().poll(cx).is_ready();
+            late.take_if(|_| overdue).map_or(Poll::Pending, |reply| Poll::Ready((reply, true)))
+        })
+        .await
+    }
+}
+
+#[derive(Debug, Clone, Default)]
+struct Record {
+    /// Number of appends sent.
+    sent: u64,
+    /// Number of late replies returned for a newer heartbeat.
+    substituted: u64,
+    /// The term and the number of the newest append that each peer accepted.
+    accepted: BTreeMap<u64, (u64, u64)>,
+    /// Peers whose last heartbeat was answered late.
+    slow: BTreeSet<u64>,
+}
+
+/// A point in the sequence of appends.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Mark {
+    sent: u64,
+    substituted: u64,
+}
+
+/// Records which appends the peers accepted. Clones share the record.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Acknowledgements(watch::Sender<Record>);
+
+impl Acknowledgements {
+    /// Numbers an append before it is sent.
+    pub(super) fn next_number(&self) -> u64 {
+        let mut number = 0;
+        self.0.send_if_modified(|record| {
+            record.sent += 1;
+            number = record.sent;
+            false
+        });
+        number
+    }
+
+    /// Records that `peer` accepted the leader of `term` in reply to append `number`.
+    pub(super) fn accept(&self, peer: u64, term: u64, number: u64) {
+        self.0.send_if_modified(|record| {
+            let newest = record.accepted.entry(peer).or_default();
+            *newest = (term, number).max(*newest);
+            true
+        });
+    }
+
+    /// Records whether the reply that openraft is about to get belongs to an earlier heartbeat.
+    pub(super) fn note_heartbeat(&self, peer: u64, substituted: bool) {
+        self.0.send_if_modified(|record| {
+            if substituted {
+                record.substituted += 1;
+                record.slow.insert(peer);
+            } else {
+                record.slow.remove(&peer);
+            }
+            false
+        });
+    }
+
+    pub(super) fn is_slow(&self, peer: u64) -> bool {
+        self.0.borrow().slow.contains(&peer)
+    }
+
+    pub(super) fn mark(&self) -> Mark {
+        let record = self.0.borrow();
+        Mark { sent: record.sent, substituted: record.substituted }
+    }
+
+    /// Whether openraft was given a late reply after `mark`.
+    pub(super) fn substituted_since(&self, mark: Mark) -> bool {
+        self.0.borrow().substituted != mark.substituted
+    }
+
+    /// Waits until a majority of every configuration has accepted `leader` in `term`, in reply to
+    /// appends that were sent after `mark`.
+    pub(super) async fn majority_after(
+        &self,
+        mark: Mark,
+        (leader, term): (u64, u64),
+        configs: &[BTreeSet<u64>],
+    ) {
+        let confirmed = |record: &Record| {
+            let accepted = |id: &&u64| {
+                **id == leader
+                    || record.accepted.get(*id).is_some_and(|(t, n)| *t == term && *n > mark.sent)
+            };
+            configs.iter().all(|voters| 2 * voters.iter().filter(accepted).count() > voters.len())
+        };
+        // The channel stays open because `self` is its sender.
+        let _ = self.0.subscribe().wait_for(confirmed).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn only_replies_to_later_appends_of_the_same_term_confirm_a_leader() {
+        let acks = Acknowledgements::default();
+        let voters = [BTreeSet::from([1, 2, 3])];
+        let earlier = acks.next_number();
+        let mark = acks.mark();
+        let confirmed = || acks.majority_after(mark, (1, 7), &voters).now_or_never().is_some();
+        acks.accept(2, 7, earlier);
+        acks.accept(3, 6, acks.next_number());
+        acks.accept(4, 7, acks.next_number());
+        assert!(!confirmed());
+        acks.accept(2, 7, acks.next_number());
+        acks.accept(2, 7, earlier);
+        assert!(confirmed());
+    }
+}

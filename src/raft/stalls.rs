@@ -1,0 +1,30 @@
+//! Detects followers that answer the leader but accept no entries.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use openraft::Instant;
+
+/// For each lagging follower: its last matching index, and when it was first seen there.
+pub(super) struct Stalls<I>(BTreeMap<u64, (Option<u64>, I)>);
+
+impl<I: Instant> Stalls<I> {
+    pub(super) fn new() -> Self {
+        Self(BTreeMap::new())
+    }
+
+    /// Takes the matching index of every follower that answers and lacks entries. Returns for how long
+    /// each has not advanced.
+    pub(super) fn update(
+        &mut self,
+        lagging: impl Iterator<Item = (u64, Option<u64>)>,
+        now: I,
+    ) -> BTreeMap<u64, Duration> {
+        let before = std::mem::take(&mut self.0);
+        for (id, index) in lagging {
+            let unchanged = before.get(&id).filter(|(known, _)| *known == index);
+            self.0.insert(id, unchanged.copied().unwrap_or((index, now)));
+        }
+        self.0.iter().map(|(id, (_, since))| (*id, now.saturating_duration_since(*since))).collect()
+    }
+}
