@@ -176,6 +176,7 @@ where
     let mut tasks: Vec<crate::runtime::Boxed<'static, ()>> = Vec::new();
     let clusters = all.iter().map(|s| s.member.cluster.clone()).collect();
     tasks.push(Box::pin(poll::run::<RT, T>(client.clone(), clusters, known.clone())));
+    tasks.push(Box::pin(poll::retry_unreachable::<RT, T>(client.clone())));
     tasks.push(Box::pin(renew::run::<RT, T, D, C>(
         options.node.clone(),
         all.clone(),

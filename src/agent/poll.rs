@@ -20,6 +20,9 @@ const GRACE: Duration = Duration::from_millis(400);
 /// Pause after a failed attempt.
 const PAUSE: Duration = Duration::from_millis(25);
 
+/// Interval and timeout of attempts to reach controllers that did not answer.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+
 /// The newest agreed state that this node has heard of. It never goes back: an answer from a
 /// leader that was deposed, or from one that has not caught up, has a lower index; one from a
 /// control plane that was replaced a lower generation, whatever its index.
@@ -129,5 +132,13 @@ pub(super) async fn run<RT: Runtime, T: Transport>(
                 RT::sleep(client.crowd_in_vain().again(PAUSE)).await;
             }
         }
+    }
+}
+
+/// Ends forwarding through a follower once the leader can be reached directly again.
+pub(super) async fn retry_unreachable<RT: Runtime, T: Transport>(client: Client<T>) {
+    loop {
+        RT::sleep(RETRY_INTERVAL).await;
+        client.retry_unreachable(RETRY_INTERVAL).await;
     }
 }

@@ -16,11 +16,14 @@ use crate::domain::lease::{HolderLease, Timing};
 use crate::domain::mutant::{Mutant, without};
 use crate::domain::types::{BootTime, GuardId, NodeName};
 use crate::runtime::{self, Boxed, Runtime};
-use crate::session::wire::{Claim, RenewRequest, Renewal};
-use crate::session::{Client, Transport};
+use crate::session::pipeline::{Completed, Pipeline};
+use crate::session::wire::{Claim, RenewReply, RenewRequest, Renewal};
+use crate::session::{Client, Method, Transport};
 
-/// How long one attempt may take before the next controller is asked.
+/// Time after which the next controller is asked as well. The first request stays open.
 const ATTEMPT: Duration = Duration::from_millis(400);
+/// Bounds the number of open requests with very long leases.
+const TIMEOUT_MAX: Duration = Duration::from_secs(10);
 /// Pause after a failed attempt.
 const PAUSE: Duration = Duration::from_millis(20);
 /// How long the guard may take to move its timer.
@@ -36,6 +39,8 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
     let mut due = clock.now();
     let mut held: Vec<Claim> = Vec::new();
     let mut news = known.watch();
+    let mut requests: Pipeline<'_, T, Vec<Claim>, RenewReply> =
+        Pipeline::new(&client, Method::Renew, ATTEMPT);
     loop {
         let claims = claims(&members, &known);
         // A new claim does not wait for its turn: its holder cannot promote before it is renewed.
@@ -52,50 +57,76 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
                 }
             }
         }
-        if claims.is_empty() || (now < due && !fresh) {
-            let wait = if claims.is_empty() { Duration::from_secs(1) } else { due.since(now) };
-            let mut waits: Vec<Boxed<'_, ()>> =
-                vec![Box::pin(RT::sleep(wait)), Box::pin(news.another())];
+        let (interval, timeout) = schedule(&members, &known, &claims);
+        let overdue = requests.expire(now);
+        if !claims.is_empty() && (now >= due || fresh || overdue) {
+            let generation = known.get().generation;
+            let request = RenewRequest { node: node.clone(), claims: claims.clone(), generation };
+            requests.send(&request, claims.clone(), now, timeout);
+            due = now.plus(interval.max(ATTEMPT));
+        }
+        let wake_at = requests.overdue_at().map_or(due, |at| at.min(due));
+        let wait = if claims.is_empty() { Duration::from_secs(1) } else { wake_at.since(now) };
+        let mut completed = None;
+        {
+            let mut waits: Vec<Boxed<'_, ()>> = vec![
+                Box::pin(async { completed = Some(requests.next(|| clock.now()).await) }),
+                Box::pin(RT::sleep(wait)),
+                Box::pin(news.another()),
+            ];
             for member in &members {
                 waits.push(Box::pin(member.claims.notified()));
             }
             runtime::first_of(waits).await;
-            continue;
         }
-        let sent = clock.now();
-        let generation = known.get().generation;
-        let request = RenewRequest { node: node.clone(), claims: claims.clone(), generation };
-        match client.renew(&request, ATTEMPT).await {
+        let Some(Completed { key: claimed, sent, is_newest, result }) = completed else { continue };
+        match result {
             Ok(reply) if reply.generation.or_first() < known.get().generation => {
                 // Its control plane was replaced, perhaps while the answer was on its way.
                 warn!(
                     generation = %reply.generation,
                     "a lease of an older generation of the control plane is refused"
                 );
-                due = clock.now();
-                RT::sleep(PAUSE).await;
+                due = clock.now().plus(PAUSE);
             }
             Ok(reply) => {
                 let counted_from =
                     if without(Mutant::LeaseFromAnswer) { clock.now() } else { sent };
-                let mut every = Timing::default().renew();
-                for (claim, renewal) in claims.iter().zip(reply.renewals) {
-                    let Some((member, timing)) = claimant(&members, &known, claim) else {
-                        continue;
-                    };
-                    every = every.min(timing.renew());
-                    take_answer::<RT, D, C>(member, claim, renewal, counted_from, &timing).await;
+                // A late reply may be about an epoch that the member no longer claims.
+                let current = self::claims(&members, &known);
+                for (claim, renewal) in claimed.iter().zip(reply.renewals) {
+                    if current.contains(claim)
+                        && let Some((member, timing)) = claimant(&members, &known, claim)
+                    {
+                        take_answer::<RT, D, C>(member, claim, renewal, counted_from, &timing)
+                            .await;
+                    }
                 }
-                due = sent.plus(every);
+                if is_newest {
+                    due = sent.plus(interval);
+                }
             }
             Err(failure) => {
                 // At once, at the next controller: the lease has to outlive a Raft election.
                 debug!(%failure, "a renewal failed");
-                due = clock.now();
-                RT::sleep(client.crowd_in_vain().renew_again(PAUSE)).await;
+                due = clock.now().plus(client.crowd_in_vain().renew_again(PAUSE));
             }
         }
     }
+}
+
+/// Returns how often these claims are renewed, and for how long a reply can still extend a lease.
+fn schedule<D: Database, C: Clock>(
+    members: &[Arc<Shared<D, C>>],
+    known: &Known,
+    claims: &[Claim],
+) -> (Duration, Duration) {
+    let (mut interval, mut timeout) = (Timing::default().renew(), ATTEMPT);
+    for (_, timing) in claims.iter().filter_map(|claim| claimant(members, known, claim)) {
+        interval = interval.min(timing.renew());
+        timeout = timeout.max(timing.usable());
+    }
+    (interval, timeout.min(TIMEOUT_MAX))
 }
 
 /// The agreed times, never those of this node's file: the leader counts by the agreed ones.

@@ -9,11 +9,14 @@ use super::driver::Database;
 use super::shared::Shared;
 use crate::clock::Clock;
 use crate::runtime::{self, Runtime};
-use crate::session::wire::ReportRequest;
-use crate::session::{Client, Transport};
+use crate::session::pipeline::{Completed, Pipeline};
+use crate::session::wire::{ReportReply, ReportRequest};
+use crate::session::{Client, Method, Transport};
 
-/// How long one attempt may take.
+/// Time after which the next controller gets a newer report. The first request stays open.
 const ATTEMPT: Duration = Duration::from_millis(500);
+/// How long a request stays open.
+const TIMEOUT: Duration = Duration::from_secs(4);
 /// Pause after a failed attempt.
 const PAUSE: Duration = Duration::from_millis(50);
 
@@ -21,6 +24,7 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
     shared: Arc<Shared<D, C>>,
     client: Client<T>,
 ) {
+    let mut requests = Pipeline::new(&client, Method::Report, ATTEMPT);
     loop {
         let delivered = match shared.report() {
             None => true,
@@ -32,18 +36,8 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
                     report,
                     generation,
                 };
-                match client.report(&request, ATTEMPT).await {
-                    Ok(reply) => {
-                        if reply.wants_catalogue {
-                            shared.catalogue_wanted.notify_one();
-                        }
-                        true
-                    }
-                    Err(failure) => {
-                        debug!(%failure, "a report was not delivered");
-                        false
-                    }
-                }
+                requests.send(&request, (), shared.clock.now(), TIMEOUT);
+                await_reply::<RT, T, D, C>(&shared, &mut requests).await
             }
         };
         let wait = match delivered {
@@ -59,4 +53,31 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
             RT::sleep(wait).await;
         }
     }
+}
+
+/// Waits until the newest report is answered, fails or is overdue. Returns whether it was delivered.
+async fn await_reply<RT: Runtime, T: Transport, D: Database, C: Clock>(
+    shared: &Shared<D, C>,
+    requests: &mut Pipeline<'_, T, (), ReportReply>,
+) -> bool {
+    while let Some(overdue_at) = requests.overdue_at() {
+        let wait = overdue_at.since(shared.clock.now());
+        match RT::timeout(wait, requests.next(|| shared.clock.now())).await {
+            Ok(Completed { result: Ok(reply), is_newest, .. }) => {
+                if reply.wants_catalogue {
+                    shared.catalogue_wanted.notify_one();
+                }
+                if is_newest {
+                    return true;
+                }
+            }
+            Ok(Completed { result: Err(failure), .. }) => {
+                debug!(%failure, "a report was not delivered");
+            }
+            Err(_) => {
+                requests.expire(overdue_at);
+            }
+        }
+    }
+    false
 }

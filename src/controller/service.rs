@@ -14,15 +14,17 @@ use crate::domain::catalogue::ENTRIES_MAX;
 use crate::domain::command::{Change, Command, Reply};
 use crate::domain::generation::Generation;
 use crate::domain::lease::Ticket;
+use crate::domain::mutant::{Mutant, without};
 use crate::domain::nodes::Node;
 use crate::domain::state::{ClusterSpec, ClusterState, Phase};
 use crate::domain::types::{BootTime, ClusterName, Epoch, MemberName, NodeName};
 use crate::raft::{Applied, BarrierError, FatalReason, Handle, Leader, ProposeError};
-use crate::runtime::{self, Runtime};
+use crate::runtime::{self, Boxed, Runtime};
+use crate::session::forwarding;
 use crate::session::wire::{
     self, CatalogueReply, CatalogueRequest, Claim, DrainReply, DrainRequest, Method, PollReply,
     PollRequest, RegisterReply, RegisterRequest, RenewReply, RenewRequest, Renewal, ReportReply,
-    ReportRequest, SessionError, TransportError,
+    ReportRequest, SessionError, Transport, TransportError,
 };
 use crate::watch;
 
@@ -30,14 +32,18 @@ use crate::watch;
 const CLAIMS_MAX: usize = 10_000;
 /// Longest wait of a poll.
 const POLL_WAIT_MAX: Duration = Duration::from_secs(10);
-/// How long a read barrier may take before the renewal is refused: an agent that hears nothing
-/// asks elsewhere long before.
-const BARRIER_DEADLINE: Duration = Duration::from_millis(300);
+/// Upper bound for a read barrier. The caller's own timeout, which follows from its lease, normally
+/// cancels the request first.
+const BARRIER_DEADLINE: Duration = Duration::from_secs(10);
 /// How long a registration may take.
 const PROPOSE_DEADLINE: Duration = Duration::from_secs(3);
 
 /// Names the proxies that the primary of a cluster and an epoch waits for, once it has waited for so long.
 pub type Awaited = Arc<dyn Fn((&ClusterName, Epoch), Duration) -> Vec<String> + Send + Sync>;
+
+/// Sends a request to the controller at an address.
+type Forwarder =
+    Arc<dyn Fn(String, Method, Vec<u8>, Duration) -> Boxed<'static, Option<Vec<u8>>> + Send + Sync>;
 
 /// Answers agents. Clones are handles of one service.
 pub struct Service<RT: Runtime, C> {
@@ -48,15 +54,25 @@ pub struct Service<RT: Runtime, C> {
     pace: Arc<Pace>,
     address: Option<String>,
     proxies: Option<(Awaited, watch::Receiver<()>)>,
+    forwarder: Option<Forwarder>,
 }
 
 impl<RT: Runtime, C> Clone for Service<RT, C> {
     fn clone(&self) -> Self {
-        let Self { raft, memory, clock, news, pace, address, proxies } = self;
+        let Self { raft, memory, clock, news, pace, address, proxies, forwarder } = self;
         let (memory, clock) = (memory.clone(), clock.clone());
         let (news, pace) = (news.clone(), pace.clone());
         let (address, proxies) = (address.clone(), proxies.clone());
-        Self { raft: raft.clone(), memory, clock, news, pace, address, proxies }
+        Self {
+            raft: raft.clone(),
+            memory,
+            clock,
+            news,
+            pace,
+            address,
+            proxies,
+            forwarder: forwarder.clone(),
+        }
     }
 }
 
@@ -66,7 +82,16 @@ impl<RT: Runtime, C: Clock> Service<RT, C> {
         let news = Arc::new(News::new(raft.applied().get()));
         // Dropping the handle detaches the task, which ends with the service.
         drop(RT::spawn(news::follow(Arc::downgrade(&news), raft.applied())));
-        Self { raft, memory, clock, news, pace: Arc::default(), address: None, proxies: None }
+        Self {
+            raft,
+            memory,
+            clock,
+            news,
+            pace: Arc::default(),
+            address: None,
+            proxies: None,
+            forwarder: None,
+        }
     }
 
     /// Agents are told that this node is asked here, whatever the log knows: its own file is newer.
@@ -79,8 +104,42 @@ impl<RT: Runtime, C: Clock> Service<RT, C> {
         Self { proxies: Some((awaited, news)), ..self }
     }
 
+    /// Uses `transport` to forward the requests of agents that cannot reach the leader.
+    pub fn with_forwarding<T: Transport>(self, transport: T) -> Self {
+        let transport = Arc::new(transport);
+        let forwarder: Forwarder = Arc::new(
+            move |address: String,
+                  method: Method,
+                  body: Vec<u8>,
+                  timeout: Duration|
+                  -> Boxed<'static, Option<Vec<u8>>> {
+                let transport = transport.clone();
+                Box::pin(async move { transport.call(&address, method, body, timeout).await.ok() })
+            },
+        );
+        Self { forwarder: Some(forwarder), ..self }
+    }
+
+    /// Returns the leader's reply if the caller asked for forwarding. Leases stay safe: the agent counts
+    /// from before it sent a renewal, and the leader from after it arrived.
+    async fn forward(&self, method: Method, body: &[u8]) -> Option<Vec<u8>> {
+        let forwarder = self.forwarder.as_ref().filter(|_| !without(Mutant::NoForwarding))?;
+        let leader = self.raft.known_leader()?;
+        let (body, timeout) = forwarding::unwrap_for(body, &leader.peer.address)?;
+        let (mut role, id) = (self.raft.role(), leader.id);
+        let replaced: Boxed<'_, Option<Vec<u8>>> = Box::pin(async move {
+            let _ = role.wait_for(|role| role.leader.as_ref().is_none_or(|l| l.id != id)).await;
+            None
+        });
+        runtime::first_of(vec![forwarder(leader.peer.address, method, body, timeout), replaced])
+            .await
+    }
+
     /// Answers one request. The answer is always a message; an error is inside it.
     pub async fn handle(&self, method: Method, body: &[u8]) -> Result<Vec<u8>, TransportError> {
+        if let Some(reply) = self.forward(method, body).await {
+            return Ok(reply);
+        }
         match method {
             Method::Register => reply(match wire::decode(body) {
                 Ok(request) => self.register(request).await,

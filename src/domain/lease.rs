@@ -49,6 +49,11 @@ impl Timing {
         Duration::from_millis(self.renew_ms)
     }
 
+    /// For how long after sending a renewal its acknowledgement lets the holder write.
+    pub fn usable(&self) -> Duration {
+        Duration::from_millis(self.ttl_ms.saturating_sub(self.fence_margin_ms))
+    }
+
     /// After how long without a renewal a leader suspects the holder.
     pub fn suspect(&self) -> Duration {
         Duration::from_millis(self.suspect_ms)
@@ -137,6 +142,8 @@ pub struct LeaderLedger {
     // Renewals that have arrived and are not answered yet. Each may still be acknowledged, however
     // late this process gets to run again, so each counts as if it were.
     pending: BTreeMap<Ticket, (ClusterName, Epoch, BootTime)>,
+    // The last arrival of a renewal, whatever became of it.
+    heard: BTreeMap<ClusterName, (Epoch, BootTime)>,
     next_ticket: u64,
 }
 
@@ -149,6 +156,7 @@ impl LeaderLedger {
             elected: now,
             acknowledged: BTreeMap::new(),
             pending: BTreeMap::new(),
+            heard: BTreeMap::new(),
             next_ticket: 0,
         }
     }
@@ -167,6 +175,8 @@ impl LeaderLedger {
     pub fn arrive(&mut self, cluster: ClusterName, epoch: Epoch, now: BootTime) -> Ticket {
         let ticket = Ticket { term: self.term, number: self.next_ticket };
         self.next_ticket += 1;
+        let heard = self.heard.entry(cluster.clone()).or_insert((epoch, now));
+        *heard = (epoch, now).max(*heard);
         self.pending.insert(ticket, (cluster, epoch, now));
         ticket
     }
@@ -204,6 +214,20 @@ impl LeaderLedger {
             false => self.elected,
         };
         pending.chain(acknowledged).fold(begin, BootTime::max)
+    }
+
+    /// The time from which the holder of `epoch` counts as silent. A renewal that the leader failed to
+    /// answer shows that the holder is alive, but only while its lease can still be running.
+    pub fn silent_since(
+        &self,
+        cluster: &ClusterName,
+        epoch: Epoch,
+        timing: &Timing,
+        now: BootTime,
+    ) -> BootTime {
+        let base = self.base(cluster, epoch);
+        let heard = self.heard.get(cluster).filter(|(e, _)| *e == epoch);
+        heard.filter(|_| now.since(base) < timing.usable()).map_or(base, |(_, at)| base.max(*at))
     }
 
     /// When the last renewal of `epoch` was acknowledged by this leader.
@@ -274,6 +298,18 @@ mod tests {
         ledger.refuse(b);
         assert_eq!(ledger.base(&main, Epoch(1)), ms(100));
         assert_eq!(ledger.base(&main, Epoch(2)), ms(0));
+    }
+
+    #[test]
+    fn an_unanswered_renewal_delays_suspicion_but_not_expiry() {
+        let (main, timing) = (ClusterName::new("main").unwrap(), Timing::default());
+        let mut ledger = LeaderLedger::new(1, ms(0));
+        let ticket = ledger.arrive(main.clone(), Epoch(1), ms(2000));
+        ledger.refuse(ticket);
+        assert_eq!(ledger.silent_since(&main, Epoch(1), &timing, ms(2699)), ms(2000));
+        assert_eq!(ledger.silent_since(&main, Epoch(2), &timing, ms(2699)), ms(0));
+        assert_eq!(ledger.silent_since(&main, Epoch(1), &timing, ms(2700)), ms(0));
+        assert_eq!(ledger.base(&main, Epoch(1)), ms(0));
     }
 
     #[test]

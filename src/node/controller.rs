@@ -248,6 +248,10 @@ impl Controller {
         let awaited: controller::Awaited =
             Arc::new(move |of, waited| proxies.awaited(now.now(), of, waited));
         let service = controller::Service::new(raft.clone(), memory.clone(), clock.clone())
+            .with_forwarding(crate::session::grpc::GrpcTransport::new(
+                self.identity.clone(),
+                dial_options(),
+            ))
             .with_proxies(awaited, self.proxies.news())
             .asked_at(own.map(|c| c.address.to_string()));
         fronts.agents.set(Some(service));

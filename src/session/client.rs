@@ -1,5 +1,6 @@
 //! The agents' client: finds the leader, and follows it when it changes.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -7,6 +8,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::crowd::Crowd;
+use super::forwarding;
 use super::wire::{
     CatalogueReply, CatalogueRequest, Controller, DrainReply, DrainRequest, Method, PollReply,
     PollRequest, PromiseReply, RegisterReply, RegisterRequest, RenewReply, RenewRequest,
@@ -17,6 +19,9 @@ use crate::domain::generation::Generation;
 use crate::domain::lookout::Knock;
 use crate::domain::mutant::{Mutant, without};
 use crate::watch;
+
+/// Maximum extension of a timeout for slow replies.
+const EXTENSION_MAX: Duration = Duration::from_secs(5);
 
 /// Why a call had no success.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
@@ -59,6 +64,10 @@ struct Addresses {
     crowd: Crowd,
     // Calls that have failed in a row.
     failures: usize,
+    // Controllers that did not answer. If one of them leads, a follower forwards calls to it.
+    unreachable: BTreeSet<String>,
+    // Duration of the last successful report or renewal.
+    latency: Duration,
 }
 
 #[derive(Debug, Clone)]
@@ -90,6 +99,8 @@ impl<T: Transport> Client<T> {
                 told_at: (Generation(0), 0),
                 crowd: Crowd::default(),
                 failures: 0,
+                unreachable: BTreeSet::new(),
+                latency: Duration::ZERO,
             })),
             told: Arc::default(),
             next: Arc::new(Mutex::new(Next { address, turn: 0 })),
@@ -133,6 +144,7 @@ impl<T: Transport> Client<T> {
             if *self.told.borrow() == told {
                 return;
             }
+            known.unreachable.clear();
             known.all.retain(|address| told.iter().any(|c| c.address == *address));
             let told = told.iter().map(|c| &c.address);
             for address in told.chain(&known.given) {
@@ -179,34 +191,97 @@ impl<T: Transport> Client<T> {
         request: &Q,
         deadline: Duration,
     ) -> Result<R, Failure> {
+        let deadline = deadline + (2 * self.addresses().latency).min(EXTENSION_MAX);
+        let (address, body) = self.prepare_call(request, deadline);
+        let result = self.exchange(address.clone(), method, body, deadline).await;
+        self.note_result(&address, &result);
+        result
+    }
+
+    /// Chooses the controller for a request, and encodes the request.
+    pub(super) fn prepare_call<Q: Serialize>(
+        &self,
+        request: &Q,
+        deadline: Duration,
+    ) -> (String, Result<Vec<u8>, TransportError>) {
         let address = self.target();
-        let outcome = match encode(request) {
+        let mut unreachable = self.addresses().unreachable.clone();
+        unreachable.remove(&address);
+        (address, forwarding::encode(request, unreachable, deadline))
+    }
+
+    /// Makes one call, without changing which controller is asked next.
+    pub(super) async fn exchange<R: DeserializeOwned>(
+        &self,
+        address: String,
+        method: Method,
+        body: Result<Vec<u8>, TransportError>,
+        deadline: Duration,
+    ) -> Result<R, Failure> {
+        let outcome = match body {
             Ok(body) => self.transport.call(&address, method, body, deadline).await,
             Err(error) => Err(error),
         };
-        let reply: Result<Result<R, SessionError>, TransportError> =
-            outcome.and_then(|bytes| decode(&bytes));
-        {
-            let failures = &mut self.addresses().failures;
-            *failures = if matches!(reply, Ok(Ok(_))) { 0 } else { failures.saturating_add(1) };
+        if outcome.is_ok() {
+            self.addresses().unreachable.remove(&address);
         }
-        match reply {
-            Ok(Ok(reply)) => Ok(reply),
-            Ok(Err(error)) => {
-                match &error {
+        match outcome.and_then(|bytes| decode::<Result<R, SessionError>>(&bytes)) {
+            Ok(Ok(reply)) => {
+                if method == Method::Renew {
+                    self.transport.prepare(&self.addresses().all);
+                }
+                Ok(reply)
+            }
+            Ok(Err(error)) => Err(Failure::Session { address, error }),
+            Err(error) => Err(Failure::Transport { address, error }),
+        }
+    }
+
+    /// Chooses the next controller from the result of a call to `address`.
+    pub(super) fn note_result<R>(&self, address: &str, result: &Result<R, Failure>) {
+        match result {
+            Ok(_) => self.addresses().failures = 0,
+            Err(Failure::Transport { .. }) => self.note_unanswered(address),
+            Err(Failure::Session { error, .. }) => {
+                self.addresses().failures += 1;
+                match error {
                     SessionError::NotLeader { leader } => {
-                        self.turn_from(&address, leader.as_deref());
+                        self.turn_from(address, leader.as_deref())
                     }
                     SessionError::Unavailable { .. } | SessionError::Generation { .. } => {
-                        self.turn_from(&address, None);
+                        self.turn_from(address, None);
                     }
                     SessionError::Rejected(_) | SessionError::Malformed { .. } => {}
                 }
-                Err(Failure::Session { address, error })
             }
-            Err(error) => {
-                self.turn_from(&address, None);
-                Err(Failure::Transport { address, error })
+        }
+    }
+
+    pub(super) fn note_unanswered(&self, address: &str) {
+        {
+            let known = &mut *self.addresses();
+            known.failures += 1;
+            known.unreachable.insert(address.to_owned());
+        }
+        self.turn_from(address, None);
+    }
+
+    pub(super) fn note_latency(&self, latency: Duration) {
+        self.addresses().latency = latency;
+    }
+
+    /// Asks this controller next: it was slow, not down.
+    pub(super) fn return_to(&self, address: &str) {
+        address.clone_into(&mut self.next.lock().unwrap_or_else(PoisonError::into_inner).address);
+    }
+
+    /// Tries the controllers that did not answer. Calls to one that answers are no longer forwarded.
+    pub async fn retry_unreachable(&self, deadline: Duration) {
+        let unreachable = self.addresses().unreachable.clone();
+        for address in unreachable {
+            // An empty request claims nothing.
+            if self.transport.call(&address, Method::Renew, Vec::new(), deadline).await.is_ok() {
+                self.addresses().unreachable.remove(&address);
             }
         }
     }
@@ -281,9 +356,7 @@ impl<T: Transport> Client<T> {
         request: &RenewRequest,
         deadline: Duration,
     ) -> Result<RenewReply, Failure> {
-        let reply = self.attempt(Method::Renew, request, deadline).await?;
-        self.transport.prepare(&self.addresses().all);
-        Ok(reply)
+        self.attempt(Method::Renew, request, deadline).await
     }
 }
 

@@ -1,8 +1,9 @@
 //! The agents' side of the session over gRPC.
 
+use std::collections::BTreeSet;
 use std::io::ErrorKind;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use tonic::Code;
@@ -15,6 +16,10 @@ use pb::agent_client::AgentClient;
 
 /// About one attempt to renew, in which a lost packet is sent once more.
 const UNACKNOWLEDGED_MAX: Duration = Duration::from_millis(400);
+/// The same limit for renewals whose late reply is still useful.
+const SLOW_UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(4);
+/// Renewals with a shorter timeout gain nothing from that limit.
+const SLOW_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 /// Every so many renewals the other controllers are connected to, and first after so many: a takeover is over by then.
 const PREPARE_EVERY: u32 = 60;
 const PREPARE_FIRST: u32 = 6;
@@ -26,6 +31,11 @@ const PREPARE: Duration = Duration::from_secs(5);
 #[derive(Clone)]
 pub struct GrpcTransport {
     calls: Arc<Calls<Method>>,
+    /// Connections that survive a sudden rise in latency. After a cut they are slow to recover, so each
+    /// carries one renewal at a time, and retries use `calls`.
+    slow_calls: Arc<Calls<Method>>,
+    /// Addresses with a renewal in flight on `slow_calls`.
+    busy: Arc<Mutex<BTreeSet<String>>>,
     /// How many renewals there were.
     renewals: Arc<AtomicU32>,
 }
@@ -33,12 +43,33 @@ pub struct GrpcTransport {
 impl GrpcTransport {
     /// A transport that shows `identity` to every node.
     pub fn new(identity: Identity, options: DialOptions) -> Self {
+        let slow =
+            DialOptions { unacknowledged_max: Some(SLOW_UNACKNOWLEDGED_MAX), ..options.clone() };
         let options = DialOptions { unacknowledged_max: Some(UNACKNOWLEDGED_MAX), ..options };
         // The next attempt dials anew at once: a lease may hang on it.
         Self {
+            slow_calls: Arc::new(Calls::new(identity.clone(), slow, Duration::ZERO)),
             calls: Arc::new(Calls::new(identity, options, Duration::ZERO)),
+            busy: Arc::default(),
             renewals: Arc::default(),
         }
+    }
+
+    fn reserve<'a>(&'a self, address: &'a str) -> Option<Reservation<'a>> {
+        let mut busy = self.busy.lock().unwrap_or_else(PoisonError::into_inner);
+        busy.insert(address.to_owned()).then(|| Reservation { busy: &self.busy, address })
+    }
+}
+
+/// Exclusive use of the slow connection to one address.
+struct Reservation<'a> {
+    busy: &'a Mutex<BTreeSet<String>>,
+    address: &'a str,
+}
+
+impl Drop for Reservation<'_> {
+    fn drop(&mut self) {
+        self.busy.lock().unwrap_or_else(PoisonError::into_inner).remove(self.address);
     }
 }
 
@@ -61,6 +92,9 @@ impl Transport for GrpcTransport {
         deadline: Duration,
     ) -> Result<Vec<u8>, TransportError> {
         let to = (address, lane(method));
+        let may_be_slow = method == Method::Renew && deadline >= SLOW_TIMEOUT_MIN;
+        let reservation = if may_be_slow { self.reserve(address) } else { None };
+        let calls = if reservation.is_some() { &self.slow_calls } else { &self.calls };
         let method = match method {
             Method::Register => pb::AgentMethod::Register,
             Method::Report => pb::AgentMethod::Report,
@@ -71,7 +105,7 @@ impl Transport for GrpcTransport {
             Method::Promise => pb::AgentMethod::Promise,
         };
         let request = pb::AgentRequest { method: method.into(), body };
-        let reply = self.calls.call(to, deadline, request, |channel, request| async move {
+        let reply = calls.call(to, deadline, request, |channel, request| async move {
             let client = AgentClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
             client.max_encoding_message_size(MESSAGE_BYTES_MAX).call(request).await
         });

@@ -11,8 +11,10 @@
 
 pub mod client;
 pub mod crowd;
+pub mod forwarding;
 #[cfg(not(quorate_sim))]
 pub mod grpc;
+pub mod pipeline;
 pub mod wire;
 
 pub use client::{Client, Failure};

@@ -139,12 +139,12 @@ impl Pass<'_> {
         findings: &mut Vec<Finding>,
     ) -> Option<Option<Change>> {
         let seen = self.observed.epoch_seen.filter(|(e, _)| *e == tenure.epoch).map(|(_, at)| at);
-        let base = self.ledger.base(self.cluster, tenure.epoch).max(seen.unwrap_or(self.now));
-        let silence = self.now.since(base);
+        let timing = &self.state.spec.timing;
+        let heard = self.ledger.silent_since(self.cluster, tenure.epoch, timing, self.now);
+        let silence = self.now.since(heard.max(seen.unwrap_or(self.now)));
         // A holder that this leader has never heard may have been lost with the one before, an election ago.
         let is_inherited = matches!(tenure.stage, Stage::Active { .. })
             && self.ledger.last_acknowledged(self.cluster, tenure.epoch).is_none();
-        let timing = &self.state.spec.timing;
         let least = if is_inherited { timing.missed() / 3 } else { timing.missed() };
         if silence < least || (silence < timing.suspect() && !self.is_gone(tenure)) {
             return None;

@@ -249,7 +249,8 @@ impl Controller {
             Handle::Raft(starting.start().await?)
         };
         let memory = Arc::new(Memory::default());
-        let service = controller::Service::new(raft.clone(), memory.clone(), clock);
+        let service = controller::Service::new(raft.clone(), memory.clone(), clock)
+            .with_forwarding(self.wire.clone());
         self.fronts.take_part(Part { raft: raft.clone(), memory }, service);
         drop(Rt::spawn(self.observer.clone().watch_role(raft.role())));
         drop(Rt::spawn(self.observer.clone().watch_applied(raft.applied())));

@@ -1,0 +1,123 @@
+//! Repeated calls of one kind that may overlap.
+//!
+//! A single short timeout cannot tell a dead controller from a slow one. Here a call that is overdue
+//! sends the client to the next controller, but stays open, and its late reply is still used.
+
+use std::future::{Future, poll_fn};
+use std::pin::Pin;
+use std::task::Poll;
+use std::time::Duration;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::client::{Client, Failure};
+use super::wire::{Method, Transport};
+use crate::domain::mutant::{Mutant, without};
+use crate::domain::types::BootTime;
+
+/// The outcome of one call.
+pub struct Completed<K, R> {
+    /// The value passed to [`Pipeline::send`].
+    pub key: K,
+    /// The time read before this call was sent.
+    pub sent: BootTime,
+    /// Whether no other call was sent after it.
+    pub is_newest: bool,
+    /// The reply.
+    pub result: Result<R, Failure>,
+}
+
+struct Call<'a, K, R> {
+    number: u64,
+    key: K,
+    address: String,
+    sent: BootTime,
+    /// `None` once it is overdue.
+    overdue_at: Option<BootTime>,
+    reply: Pin<Box<dyn Future<Output = Result<R, Failure>> + Send + 'a>>,
+}
+
+/// The open calls of one method. They make progress only while [`Self::next`] is awaited.
+pub struct Pipeline<'a, T, K, R> {
+    client: &'a Client<T>,
+    method: Method,
+    /// A call is overdue after this long, unless replies are known to be slow.
+    expected: Duration,
+    latency: Duration,
+    calls: Vec<Call<'a, K, R>>,
+    newest: u64,
+    newest_answered: u64,
+}
+
+impl<'a, T: Transport, K, R: DeserializeOwned + 'a> Pipeline<'a, T, K, R> {
+    /// A pipeline whose calls normally complete within `expected`.
+    pub fn new(client: &'a Client<T>, method: Method, expected: Duration) -> Self {
+        let (latency, calls) = (Duration::ZERO, Vec::new());
+        Self { client, method, expected, latency, calls, newest: 0, newest_answered: 0 }
+    }
+
+    /// Starts a call whose reply is useful for `timeout`.
+    pub fn send(&mut self, request: &impl Serialize, key: K, now: BootTime, timeout: Duration) {
+        let timeout = if without(Mutant::LateReplyDropped) { self.expected } else { timeout };
+        // Bounded, so that several controllers can still be tried after one slow reply.
+        let wait = (self.expected + 2 * self.latency).min(timeout / 4).max(self.expected);
+        let (client, method) = (self.client, self.method);
+        let (address, body) = client.prepare_call(request, timeout);
+        let to = address.clone();
+        let reply = Box::pin(async move { client.exchange(to, method, body, timeout).await });
+        self.newest += 1;
+        let (number, overdue_at) = (self.newest, Some(now.plus(wait)));
+        self.calls.push(Call { number, key, address, sent: now, overdue_at, reply });
+    }
+
+    /// When the next open call becomes overdue.
+    pub fn overdue_at(&self) -> Option<BootTime> {
+        self.calls.iter().filter_map(|call| call.overdue_at).min()
+    }
+
+    /// Sends the client to the next controller if a call is overdue. Returns whether one is.
+    pub fn expire(&mut self, now: BootTime) -> bool {
+        let overdue = self.calls.iter().find(|call| call.overdue_at.is_some_and(|at| at <= now));
+        let Some(address) = overdue.map(|call| call.address.clone()) else { return false };
+        for call in self.calls.iter_mut().filter(|call| call.address == address) {
+            call.overdue_at = None;
+        }
+        self.client.note_unanswered(&address);
+        true
+    }
+
+    /// Waits for a reply that is newer than all earlier ones, or for the failure of a call that was not
+    /// overdue. Cancel safe.
+    pub async fn next(&mut self, now: impl Fn() -> BootTime) -> Completed<K, R> {
+        loop {
+            let (call, result) = poll_fn(|cx| {
+                for i in (0..self.calls.len()).rev() {
+                    if let Poll::Ready(result) = self.calls[i].reply.as_mut().poll(cx) {
+                        return Poll::Ready((self.calls.remove(i), result));
+                    }
+                }
+                Poll::Pending
+            })
+            .await;
+            let was_overdue = call.overdue_at.is_none();
+            if call.number < self.newest_answered || (was_overdue && result.is_err()) {
+                continue;
+            }
+            self.client.note_result(&call.address, &result);
+            if result.is_ok() {
+                self.newest_answered = call.number;
+                self.latency = now().since(call.sent);
+                self.client.note_latency(self.latency);
+                if was_overdue {
+                    self.client.return_to(&call.address);
+                }
+                for older in self.calls.iter_mut().filter(|older| older.number < call.number) {
+                    older.overdue_at = None;
+                }
+            }
+            let is_newest = call.number == self.newest;
+            return Completed { key: call.key, sent: call.sent, is_newest, result };
+        }
+    }
+}
