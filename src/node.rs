@@ -57,7 +57,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 use tracing::{error, info, warn};
 
@@ -263,6 +263,9 @@ pub async fn run(config: Config, journal: Journal) -> Result<(), Error> {
     let secrets =
         Secrets::load(&config).map_err(|problem| Error::Secret { file: file.clone(), problem })?;
     let identity = secrets.identity(config.node.name.as_str())?;
+    // `hanode stop` signals whoever holds the lock. Without a handler, SIGINT would kill the daemon
+    // and leave PostgreSQL to be killed instead of shut down.
+    let interrupt = signal(SignalKind::interrupt());
     // Never let go before the process ends: tasks go on for a moment after this function, and answer
     // other agents. The next daemon counts on it that no promise is given after its own start.
     std::mem::forget(rescue::lock(&config.node.data_dir)?);
@@ -384,11 +387,12 @@ pub async fn run(config: Config, journal: Journal) -> Result<(), Error> {
     });
     info!(node = %config.node.name, listen = %config.node.listen, "hanode is running");
     let manager = Arc::new(ServiceManager::from_env());
+    let signals = interrupt.and_then(|interrupt| Ok((interrupt, signal(SignalKind::terminate())?)));
     manager.ready(&format!("node {} of {}", config.node.name, config.control_plane));
     let living = manager.clone();
     let living = tokio::spawn(async move { living.live().await });
     let mut controller = controller;
-    let outcome = supervise(&mut controller, agent, stop, &manager).await;
+    let outcome = supervise(&mut controller, agent, stop, &manager, signals).await;
     shutdown.send_replace(true);
     if let Some(controller) = controller
         && !controller.is_finished()
@@ -411,6 +415,7 @@ async fn supervise(
     mut agent: Option<tokio::task::JoinHandle<()>>,
     stop: crate::watch::Sender<bool>,
     manager: &ServiceManager,
+    signals: std::io::Result<(Signal, Signal)>,
 ) -> Result<(), Error> {
     let agent_ended = async {
         match &mut agent {
@@ -429,7 +434,7 @@ async fn supervise(
     };
     let ending = tokio::select! {
         biased;
-        ending = asked_to_end() => ending,
+        ending = asked_to_end(signals) => ending,
         ended = controller_ended => return ended,
         () = agent_ended => return Err(Error::Agent),
     };
@@ -450,10 +455,8 @@ async fn supervise(
     Ok(())
 }
 
-async fn asked_to_end() -> Ending {
-    let (Ok(mut term), Ok(mut interrupt)) =
-        (signal(SignalKind::terminate()), signal(SignalKind::interrupt()))
-    else {
+async fn asked_to_end(signals: std::io::Result<(Signal, Signal)>) -> Ending {
+    let Ok((mut interrupt, mut term)) = signals else {
         error!("signals cannot be received");
         return std::future::pending().await;
     };

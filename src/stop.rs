@@ -57,23 +57,9 @@ pub enum Error {
 /// Asks the daemon to stop everything and waits for its end; then ends what a daemon that is gone
 /// left behind.
 pub async fn stop(config: &Config, limit: Duration) -> Result<(), Error> {
-    let path = config.node.data_dir.join("hanode.pid");
-    let deadline = boot_now().plus(limit);
-    let mut asked = false;
-    // The lock says whether a daemon is alive; the number in it may be anybody's by now otherwise.
-    while let Some(pid) = running(&path)? {
-        if !asked {
-            kill(Pid::from_raw(pid), Signal::SIGINT)
-                .map_err(|source| Error::Signal { pid, source })?;
-            asked = true;
-        }
-        if boot_now() >= deadline {
-            return Err(Error::StillRunning { pid, seconds: limit.as_secs() });
-        }
-        tokio::time::sleep(LOOK).await;
-    }
-    // A proxy goes on without its daemon.
-    routing::end(&config.node.run_dir.join(routing::PID_FILE));
+    interrupt_and_wait(&config.node.data_dir.join("hanode.pid"), limit).await?;
+    // A proxy outlives a daemon that was terminated or killed.
+    interrupt_and_wait(&config.node.run_dir.join(routing::PID_FILE), limit).await?;
     for member in &config.members {
         let dir = config.guard_dir(member);
         guard::prove_empty(&dir, true, limit)
@@ -81,6 +67,35 @@ pub async fn stop(config: &Config, limit: Duration) -> Result<(), Error> {
             .map_err(|source| Error::Tree { member: member.key(), source })?;
     }
     Ok(())
+}
+
+/// Sends SIGINT to the process that holds the lock on a PID file, and waits until the lock is free.
+async fn interrupt_and_wait(path: &std::path::Path, limit: Duration) -> Result<(), Error> {
+    let deadline = boot_now().plus(limit);
+    let mut signaled = None;
+    loop {
+        let expired = boot_now() >= deadline;
+        // The lock proves that the process is alive. Without it the PID may have been reused.
+        match running(path) {
+            Ok(None) => return Ok(()),
+            Ok(Some(pid)) => {
+                // The service manager may have started another process in the meantime.
+                if signaled.replace(pid) != Some(pid) {
+                    match kill(Pid::from_raw(pid), Signal::SIGINT) {
+                        Ok(()) | Err(Errno::ESRCH) => {}
+                        Err(source) => return Err(Error::Signal { pid, source }),
+                    }
+                }
+                if expired {
+                    return Err(Error::StillRunning { pid, seconds: limit.as_secs() });
+                }
+            }
+            Err(error) if expired => return Err(error),
+            // A process that is starting takes the lock before it writes its PID.
+            Err(_) => {}
+        }
+        tokio::time::sleep(LOOK).await;
+    }
 }
 
 fn running(path: &std::path::Path) -> Result<Option<i32>, Error> {
@@ -92,7 +107,45 @@ fn running(path: &std::path::Path) -> Result<Option<i32>, Error> {
     }
     let text = std::fs::read_to_string(path).unwrap_or_default();
     match text.trim().parse() {
-        Ok(pid) => Ok(Some(pid)),
-        Err(_) => Err(Error::Lock { path: path.to_path_buf() }),
+        // kill(2) takes 0 and negative numbers for groups of processes.
+        Ok(pid) if pid > 0 => Ok(Some(pid)),
+        _ => Err(Error::Lock { path: path.to_path_buf() }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::process::ExitStatusExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_process_that_has_not_written_its_pid_yet_is_stopped_and_awaited() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("hanode.pid");
+        let file = std::fs::File::create(&path).unwrap();
+        let lock = Flock::lock(file, FlockArg::LockExclusiveNonblock).unwrap();
+        let outcome = interrupt_and_wait(&path, Duration::ZERO).await;
+        assert!(matches!(outcome, Err(Error::Lock { .. })), "{outcome:?}");
+
+        let mut command = tokio::process::Command::new("sleep");
+        // SAFETY: one system call. A shell ignores SIGINT in background jobs, and children inherit that.
+        unsafe {
+            command.pre_exec(|| {
+                libc::signal(libc::SIGINT, libc::SIG_DFL);
+                Ok(())
+            })
+        };
+        let mut child = command.arg("600").kill_on_drop(true).spawn().unwrap();
+        let holder = async {
+            std::fs::write(&path, child.id().unwrap().to_string()).unwrap();
+            let status = child.wait().await.unwrap();
+            drop(lock);
+            status
+        };
+        let stop = async { interrupt_and_wait(&path, Duration::from_secs(60)).await.unwrap() };
+        // The first poll of `stop` finds the file empty.
+        let ((), status) = tokio::join!(stop, holder);
+        assert_eq!(status.signal(), Some(libc::SIGINT));
     }
 }

@@ -45,7 +45,7 @@ use crate::config::{self, Config, ProxyHost, Tls};
 
 use certificate::Vouches;
 
-pub use turn::{LockError, PID_FILE, end};
+pub use turn::{LockError, PID_FILE};
 
 /// Longest wait for one answer of the control plane.
 const ANSWER: Duration = Duration::from_secs(2);

@@ -84,19 +84,6 @@ pub(super) async fn take(path: &Path) -> Result<Flock<File>, LockError> {
     }
 }
 
-/// Ends the process that has the ports, if there is one; its clients are told.
-pub fn end(path: &Path) {
-    let Ok(file) = File::open(path) else { return };
-    // Without a holder the number in it may be anybody's.
-    if let Err((mut file, Errno::EWOULDBLOCK)) = Flock::lock(file, FlockArg::LockSharedNonblock) {
-        let mut pid = String::new();
-        let pid = file.read_to_string(&mut pid).ok().and_then(|_| pid.trim().parse::<i32>().ok());
-        if let Some(pid) = pid.filter(|pid| *pid > 1) {
-            let _ = kill(Pid::from_raw(pid), Signal::SIGINT);
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

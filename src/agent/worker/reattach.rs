@@ -20,9 +20,11 @@ use crate::session::Transport;
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     /// Reads the record, and attaches to what runs.
     pub(super) async fn begin(&mut self) {
-        while !*self.stop.borrow() {
+        // At least one attempt: a server that is not reattached cannot be shut down cleanly.
+        loop {
             match self.reattach().await {
                 Ok(()) => break,
+                Err(_) if *self.stop.borrow() => break,
                 Err(error) => {
                     error!(member = %self.shared.member.name, %error, "the member cannot be taken on");
                     self.shared
