@@ -8,9 +8,18 @@ use std::process::Command;
 
 use crate::support::Turn;
 
+/// Runs a script. A failure names the last step and the failed check, because a CI summary may
+/// keep only the panic message.
 fn run(command: &mut Command) {
-    let status = command.status().unwrap_or_else(|e| panic!("{command:?}: {e}"));
-    assert!(status.success(), "{command:?}: {status}");
+    let output = command.output().unwrap_or_else(|e| panic!("{command:?}: {e}"));
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    eprintln!("{}{stderr}", String::from_utf8_lossy(&output.stdout));
+    let lines: Vec<&str> = stderr.lines().collect();
+    // The server logs follow the FAILED line; the error of the failed command precedes it.
+    let end = lines.iter().position(|l| l.starts_with("---- ")).unwrap_or(lines.len());
+    let step = lines[..end].iter().rposition(|l| l.starts_with("-- ")).unwrap_or(0);
+    let summary = lines[step..end].join(" | ");
+    assert!(output.status.success(), "{summary} | {command:?}: {}", output.status);
 }
 
 #[test]
