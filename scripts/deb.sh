@@ -13,7 +13,7 @@ case $profile in
 dev) programs=$CARGO_TARGET_DIR/debug ;;
 *) programs=$CARGO_TARGET_DIR/$profile ;;
 esac
-for tool in dpkg-deb dpkg-shlibdeps; do
+for tool in cargo dpkg-deb dpkg-shlibdeps; do
   command -v "$tool" >/dev/null 2>&1 || die "$tool is not there: scripts/setup.sh package installs it"
 done
 for program in hanode hactl; do
@@ -33,7 +33,23 @@ rm "$tree/etc/quorate/hanode.toml"
 install -m 0644 packaging/etc/hactl.toml "$tree/etc/quorate/hactl.toml"
 documents=$tree/usr/share/doc/quorate
 install -d -m 0755 "$documents/examples"
-install -m 0644 docs/* packaging/copyright "$documents"
+install -m 0644 docs/* "$documents"
+scripts/copyright.sh >"$documents/copyright"
+# The changelog is the commit history. An exported source tree has none.
+built=${SOURCE_DATE_EPOCH:-$(git log -1 --format=%ct 2>/dev/null || stat -c %Y Cargo.toml)}
+origin="the source archive"
+if [ -e .git ] && commit=$(git rev-parse --short HEAD 2>/dev/null); then
+  origin="commit $commit; changelog.gz lists the changes"
+  git log --no-merges --date=short --format='%ad %h %s' | gzip -9n >"$documents/changelog.gz"
+fi
+gzip -9n >"$documents/changelog.Debian.gz" <<END
+quorate ($version) unstable; urgency=medium
+
+  * Built from $origin.
+
+ -- $(sed -n 's/^Maintainer: //p' packaging/control)  $(date -uR -d "@$built")
+END
+chmod 0644 "$documents"/copyright "$documents"/changelog*
 install -m 0644 cluster-configs/*.toml "$documents/examples"
 
 # Writes the control files of a package, and packs it: pack TREE < FIELDS

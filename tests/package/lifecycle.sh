@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # The life of the Debian package, in a root of its own (see root.sh): installed, configured,
 # started, upgraded over a running cluster, removed, installed again, purged.
-set -euo pipefail
+set -Eeuo pipefail
 
 old=/tmp/test/old.deb new=/tmp/test/new.deb
 config=/etc/quorate/hanode.toml
@@ -17,7 +17,8 @@ fail() {
   cat /var/log/quorate/main/*.log 2>/dev/null | tail -n 20 >&2 || true
   exit 1
 }
-trap 'fail "line $LINENO: $BASH_COMMAND"' ERR
+# In a command substitution, the caller reports the failure.
+trap '[ "$BASH_SUBSHELL" -gt 0 ] || fail "line $LINENO: $BASH_COMMAND"' ERR
 
 # Tries a command again until it succeeds: until_true WHAT COMMAND...
 until_true() {
@@ -30,11 +31,17 @@ until_true() {
 }
 gone() { if [ -e "$1" ] || [ -L "$1" ]; then fail "$1 is still there"; fi; }
 there() { [ -e "$1" ] || fail "$1 is not there"; }
-# How many processes of this name there are.
-count() { pgrep -xc "$1" || true; }
+# Counts the processes of this name, except zombies, which only wait for PID 1 to reap them.
+count() { pgrep -xc --runstates R,S,D,T,t "$1" || true; }
 daemons() { count hanode; }
 sql() { PGPASSWORD=superuser-of-the-test psql -XAtq -h "$socket" -U postgres -d postgres -c "$1"; }
-open_for_writes() { [ "$(sql 'SELECT pg_is_in_recovery()')" = f ]; }
+# A promoted server stays read-only until the control plane has activated its epoch, so the end of
+# recovery is not enough.
+open_for_writes() {
+  [ "$(sql 'SHOW transaction_read_only')" = off ] && grep -q 'primary a, lease renewed' <(hactl status)
+}
+# Lists a directory on one line.
+entries() { find "$1" -mindepth 1 -maxdepth 1 -printf '%f\n' | LC_ALL=C sort | paste -sd ' '; }
 # The processes of the server: guard and first process of the namespace with their starts, and the
 # postmaster's number inside.
 tree() {
@@ -63,7 +70,18 @@ done
 bash -n /usr/share/bash-completion/completions/hactl
 gone "$config"
 grep -q /etc/quorate/hactl.toml <(dpkg-query -W -f '${Conffiles}' quorate)
-grep -q libc6 <(dpkg-query -W -f '${Depends}' quorate)
+for dependency in libc6 ca-certificates; do
+  grep -q "$dependency" <(dpkg-query -W -f '${Depends}' quorate)
+done
+dpkg-deb --fsys-tarfile "$old" | tar -x -C /tmp/test ./usr/share/doc/quorate
+documents=/tmp/test/usr/share/doc/quorate
+for notice in '^Files: \*' '^Files: vendor/'{ring,librocksdb-sys,zstd-sys,tokio}- 'The LevelDB Authors'; do
+  grep -q "$notice" "$documents/copyright" || fail "the copyright file lacks $notice"
+done
+if grep -qE '^Files: vendor/(proptest|quorate)-|/registry/src/' "$documents/copyright"; then
+  fail "the copyright file names a test dependency, a workspace crate or a build path"
+fi
+[ "$(dpkg-parsechangelog -l "$documents/changelog.Debian.gz" -S Version)" = "$(dpkg-deb -f "$old" Version)" ]
 
 step "started without a configuration: nothing runs"
 systemctl start quorate 2>/tmp/test/start.log
@@ -73,6 +91,7 @@ grep -q 'condition failed' /tmp/test/start.log
 step "configured and started: a cluster of one node comes up"
 install -m 0600 /dev/null /etc/quorate/secret
 head -c 32 /dev/urandom | od -An -tx1 | tr -d ' \n' >/etc/quorate/secret
+secret=$(cat /etc/quorate/secret)
 install -m 0600 /dev/null /etc/quorate/superuser
 echo superuser-of-the-test >/etc/quorate/superuser
 # The times are long, so that a slow machine is no reason for a takeover.
@@ -111,11 +130,13 @@ hanode check --config "$config"
 systemctl start quorate quorate-members
 until_true "the cluster opens for writes" open_for_writes
 hactl status
-epoch=$(hactl status -o json | sed -n 's/^ *"epoch": *\([0-9]*\).*/\1/p' | head -n 1)
+epoch=$(hactl status -o json | python3 -c 'import json, sys; print(json.load(sys.stdin)["clusters"][0]["epoch"])')
 sql "CREATE ROLE app LOGIN PASSWORD 'app'; CREATE TABLE rows (n int); GRANT ALL ON rows TO app"
 
 step "a client writes, on a new connection each time"
-dsn=$(hactl dsn -U app)
+# The last value of a parameter counts. A slow login on a busy machine is not a refused write.
+dsn="$(hactl dsn -U app)&connect_timeout=60"
+: >/tmp/test/written
 (
   trap - ERR
   n=0
@@ -127,12 +148,13 @@ dsn=$(hactl dsn -U app)
   done
 ) &
 writer=$!
-written() { wc -l </tmp/test/written 2>/dev/null || echo 0; }
+written() { wc -l </tmp/test/written; }
 more_than() { [ "$(written)" -gt "$1" ]; }
 until_true "rows are written" more_than 10
 
 step "upgraded: another daemon, the same PostgreSQL, no write was refused"
 tree >/tmp/test/tree
+chmod 0751 /etc/quorate /var/lib/quorate /var/log/quorate
 pid=$(cat /run/fake-systemd/quorate.service.pid)
 dpkg -i "$new" >/tmp/test/upgrade.log 2>&1 || fail "$(cat /tmp/test/upgrade.log)"
 [ "$(cat /run/fake-systemd/quorate.service.pid)" != "$pid" ]
@@ -140,6 +162,7 @@ dpkg -i "$new" >/tmp/test/upgrade.log 2>&1 || fail "$(cat /tmp/test/upgrade.log)
 until_true "rows are written after the upgrade" more_than $(($(written) + 20))
 until_true "the same epoch goes on" bash -c "hactl status | grep -q 'epoch $epoch, primary a, lease renewed'"
 tree | diff - /tmp/test/tree
+[ "$(stat -c %a /etc/quorate /var/lib/quorate /var/log/quorate | sort -u)" = 751 ] || fail "the upgrade reset a mode"
 grep -q '^cluster = "main"' /etc/quorate/hactl.toml || fail "the operator's file was overwritten"
 if grep -q 'quorate-members' /run/fake-systemd/calls && grep -qE '^(re)?start.*members' <(tail -n 3 /run/fake-systemd/calls); then
   fail "the members were restarted"
@@ -152,13 +175,22 @@ echo 'nonsense = 1' | cat - /tmp/test/good.toml >"$config"
 dpkg -i "$new" >/tmp/test/refused.log 2>&1 || fail "$(cat /tmp/test/refused.log)"
 grep -q 'the old version goes on' /tmp/test/refused.log
 grep -q nonsense /tmp/test/refused.log
-[ "$(cat /run/fake-systemd/quorate.service.pid)" = "$pid" ] && [ -d "/proc/$pid" ]
+[ "$(cat /run/fake-systemd/quorate.service.pid)" = "$pid" ]
+there "/proc/$pid"
 cp /tmp/test/good.toml "$config"
 until_true "rows are written still" more_than $(($(written) + 10))
 touch /tmp/test/enough
 wait "$writer"
 [ ! -s /tmp/test/refused ] || fail "writes were refused: $(cat /tmp/test/refused)"
 [ "$(sql 'SELECT count(*) FROM rows')" = "$(written)" ] || fail "rows are missing"
+
+step "removal aborted: the units that were stopped run again"
+# dpkg calls the scripts in this order when prerm or the removal fails.
+/var/lib/dpkg/info/quorate.prerm remove
+if systemctl is-active quorate; then fail "prerm did not stop the daemon"; fi
+/var/lib/dpkg/info/quorate.postinst abort-remove
+systemctl is-active quorate quorate-members
+until_true "the cluster opens for writes after the aborted removal" open_for_writes
 
 step "removed: PostgreSQL was shut down cleanly; configuration and state stay"
 dpkg --remove quorate >/tmp/test/remove.log 2>&1 || fail "$(cat /tmp/test/remove.log)"
@@ -177,16 +209,43 @@ until_true "the cluster opens for writes again" open_for_writes
 [ "$(sql 'SELECT count(*) FROM rows')" = "$(written)" ]
 
 step "purged while it runs: shut down cleanly, everything of the package is gone, PGDATA stays"
-mkdir /var/lib/quorate/other && cp -a "$pgdata/PG_VERSION" /var/lib/quorate/other/
+state=/var/lib/quorate
+there "$state/secret.json"
+# Kept: data of other kinds, and files that are not the daemon's.
+mkdir -p "$state"/{other/a,tablespace/PG_15_202209061,wal/archive_status,archive,dumps,volume} \
+  "$state/backups/main/7300000000000000001/pack" "$state/member/main.a/adopted"
+touch "$state"/{other/a/PG_VERSION,archive/000000010000000000000001.gz,dumps/app.sql,main.incomplete}
+chown postgres "$state/dumps/app.sql"
+mount -t tmpfs tmpfs "$state/volume"
+touch "$state/volume/file"
+ln -s /srv "$state/link"
+# Removed: state that this node happens not to have, and state of a later version.
+mkdir -p "$state"/{later/version,raft.damaged,log/main.a,member/main.a/spool}
+touch "$state"/{later.json,.hidden,encryption-required,proxy.pem,log/main.a/postgresql.log} \
+  "$state/member/main.a/spool/000000010000000000000001"
+chown -R postgres "$state/log/main.a"
 dpkg --purge quorate >/tmp/test/purge.log 2>&1 || fail "$(cat /tmp/test/purge.log)"
-dpkg-deb -c "$old" >/tmp/test/contents
 for file in /usr/bin/hanode /usr/bin/hactl /usr/lib/systemd/system/quorate.service /etc/quorate \
-  /var/lib/quorate/raft /var/lib/quorate/member /var/lib/quorate/hanode.pid /var/log/quorate /run/quorate; do
+  /var/log/quorate /run/quorate /run/quorate.stopped-units; do
   gone "$file"
 done
-there "$pgdata/PG_VERSION"
-there /var/lib/quorate/other/PG_VERSION
+# Files named main.* belong to the data directory.
+left=$(entries "$state" | sed 's/ main\.[^ ]*//g')
+[ "$left" = "archive backups dumps link main member other tablespace volume wal" ] || fail "the purge left: $left"
+[ "$(entries "$state/member/main.a")" = adopted ] || fail "the purge left: $(entries "$state/member/main.a")"
+for file in "$pgdata/PG_VERSION" "$state"/{main.incomplete,other/a/PG_VERSION,volume/file}; do
+  there "$file"
+done
+if grep -rlF "$secret" "$state"; then fail "the secret is still on disk"; fi
 [ "$(state_of_control_file)" = "shut down" ] || fail "$(state_of_control_file)"
 [ "$(count postgres)" = 0 ] || fail "$(pgrep -xa postgres)"
 grep -q 'never removed' /tmp/test/purge.log
+
+step "purged with node.data_dir elsewhere: only the secret is removed there"
+mkdir -p /etc/quorate /srv/node
+touch /srv/node/{secret.json,unrelated}
+printf '[node]\ndata_dir = "/srv/node"\n' >"$config"
+dpkg-deb -I "$new" postrm | sh -s purge 2>/tmp/test/elsewhere.log
+[ "$(entries /srv/node)" = unrelated ]
+grep -q '/srv/node is kept' /tmp/test/elsewhere.log
 step "all steps passed in $SECONDS s"
