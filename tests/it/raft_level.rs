@@ -59,7 +59,7 @@ fn new_features_wait_for_the_last_node_and_are_never_given_up() {
         LAST_KNOWS.store(1, Ordering::SeqCst);
         start(&mut group, &[3]).await;
         for (id, node) in &group.nodes {
-            until(&format!("node {id} is of level 1"), || level(node) == Level::KNOWN).await;
+            until(&format!("node {id} is of level 1"), || level(node) == Level(1)).await;
         }
 
         // Whoever knows less refuses the store by name.
@@ -69,7 +69,7 @@ fn new_features_wait_for_the_last_node_and_are_never_given_up() {
         let StartError::Identity(IdentityError::Level { got, known }) = refused else {
             panic!("{refused}");
         };
-        assert_eq!((got, known), (Level::KNOWN, Level::FIRST));
+        assert_eq!((got, known), (Level(1), Level::FIRST));
         // Versions from before there were levels look at the format, which is theirs no more.
         let raw = group.stores[&3].get(Space::Meta, b"identity").unwrap().unwrap();
         let text = String::from_utf8_lossy(&raw[4..]).into_owned();
@@ -90,7 +90,7 @@ fn an_older_node_is_not_let_in() {
         start(&mut group, &[1, 2, 3]).await;
         let leader = group.leader(&[1, 2, 3]).await;
         let node = group.nodes[&leader].clone();
-        until("level 1", || level(&node) == Level::KNOWN).await;
+        until("level 1", || level(&node) == Level(1)).await;
 
         LAST_KNOWS.store(0, Ordering::SeqCst);
         group.stores.insert(4, KvMem::new());
@@ -115,6 +115,6 @@ fn an_older_node_is_not_let_in() {
         group.nodes.insert(4, newer.start().await.unwrap());
         let all = || node.metrics().voters.into_keys().collect::<BTreeSet<_>>();
         until("it votes", || all().len() == 4).await;
-        until("it has the level", || level(&group.nodes[&4]) == Level::KNOWN).await;
+        until("it has the level", || level(&group.nodes[&4]) == Level(1)).await;
     });
 }
