@@ -18,6 +18,7 @@ use super::conf::conninfo;
 use super::controldata::{self, ControlData};
 use super::files;
 use super::layout::{self, Layout};
+use super::logins::CONNECTION_OPTIONS;
 use super::os_user::{self, Command, OsUser};
 use super::own_files;
 pub use super::shown::COPY_NAME as APPLICATION_NAME;
@@ -87,6 +88,7 @@ impl Source {
             ("keepalives_count", "3"),
             ("keepalives_idle", "5"),
             ("keepalives_interval", "2"),
+            ("options", CONNECTION_OPTIONS),
             ("tcp_user_timeout", "20000"),
         ]);
         parameters.extend(self.connection.iter().map(|(k, v)| (k.as_str(), v.as_str())));

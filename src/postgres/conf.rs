@@ -563,6 +563,7 @@ fn primary_conninfo(settings: &Settings) -> String {
     if syncs_slots(settings.major, &settings.operator) {
         // For what copies logical slots; the walreceiver itself takes no notice of it.
         parameters.insert("dbname", "postgres");
+        parameters.entry("options").or_insert(super::logins::CONNECTION_OPTIONS);
     }
     parameters.extend([
         ("host", hosts.as_str()),

@@ -176,11 +176,28 @@ pub fn open_entrance(entrance: &Entrance, credentials: &Credentials) -> Vec<Stri
     all
 }
 
-/// Settings that each session of a role begins with, whatever is set for the database or for all:
-/// nothing may be loaded or run that can fail, and nothing may end a copy or a rewind midway.
-fn settings(major: u32) -> Vec<(&'static str, &'static str)> {
-    let mut all = vec![("local_preload_libraries", ""), ("role", "none")];
-    all.push(("session_preload_libraries", ""));
+/// Connection `options` for our roles. `local_preload_libraries` is cleared here and not on the role, because
+/// `pg_dumpall` writes invalid SQL for a stored empty list.
+pub const CONNECTION_OPTIONS: &str = "-c local_preload_libraries=";
+
+/// Whether `session_preload_libraries` is set for sessions of our roles. This session overrides it, so
+/// `current_setting` cannot tell.
+const PRELOADS: &str = "\
+SELECT EXISTS (SELECT FROM pg_db_role_setting s, unnest(s.setconfig) AS c(text)
+  WHERE s.setrole = 0 AND c.text LIKE 'session_preload_libraries=_%'
+  AND s.setdatabase IN (0, (SELECT oid FROM pg_database WHERE datname = current_database())))
+ OR EXISTS (SELECT FROM pg_show_all_file_settings()
+  WHERE lower(name) = 'session_preload_libraries' AND setting <> '') AS preloads";
+
+/// Role settings that override those of the database and the server, so that no library or trigger can fail a login
+/// and no timeout can interrupt a copy or a rewind. Every value must survive `pg_dumpall`.
+fn settings(major: u32, preloads: bool) -> Vec<(&'static str, &'static str)> {
+    let mut all = vec![("role", "none")];
+    if preloads {
+        // Only a superuser may clear this in its connection options, and an empty list cannot be dumped. plpgsql is
+        // always installed, but can fail to load between a minor update and the restart, so it is not the default.
+        all.push(("session_preload_libraries", "plpgsql"));
+    }
     if major >= 14 {
         all.push(("idle_session_timeout", "0"));
     }
@@ -198,10 +215,11 @@ pub async fn faults(
     major: u32,
 ) -> Result<Vec<Fault>, Error> {
     let mut found = Vec::new();
+    let settings = settings(major, session.row(PRELOADS).await?.flag("preloads")?);
     for role in roles(credentials) {
-        let rows = session.query(&look(&role, major)).await?;
+        let rows = session.query(&look(&role, &settings)).await?;
         let row = rows.first().ok_or_else(|| Error::Answer("a row".to_owned()))?;
-        found.extend(faults_of(&role, row, major)?);
+        found.extend(faults_of(&role, row, &settings)?);
     }
     if found.iter().any(|fault| fault.what == MISSING) {
         // The rest is asked once they are there.
@@ -222,6 +240,17 @@ pub async fn faults(
             mend: grant_function(function, rewind),
         });
     }
+    // `pg_rewind` and our check before a copy both list the tablespaces.
+    let sql = format!(
+        "SELECT has_table_privilege('{rewind}', 'pg_catalog.pg_tablespace', 'SELECT') AS granted"
+    );
+    if !session.row(&sql).await?.flag("granted")? {
+        found.push(Fault {
+            role: rewind.to_owned(),
+            what: "may not read pg_tablespace".to_owned(),
+            mend: format!("GRANT SELECT ON pg_catalog.pg_tablespace TO \"{rewind}\";"),
+        });
+    }
     Ok(found)
 }
 
@@ -229,10 +258,10 @@ pub async fn faults(
 pub const MISSING: &str = "is not there";
 
 /// The question for what is known of a role.
-fn look(role: &Role<'_>, major: u32) -> String {
+fn look(role: &Role<'_>, settings: &[(&str, &str)]) -> String {
     let name = role.name;
     let settings: Vec<_> =
-        settings(major).iter().map(|(name, value)| literal(&format!("{name}={value}"))).collect();
+        settings.iter().map(|(name, value)| literal(&format!("{name}={value}"))).collect();
     let settings = settings.join(", ");
     format!(
         "SELECT r.oid IS NOT NULL AS there, coalesce(r.rolcanlogin, false) AS login, \
@@ -251,7 +280,7 @@ fn look(role: &Role<'_>, major: u32) -> String {
     )
 }
 
-fn faults_of(role: &Role<'_>, row: &Row, major: u32) -> Result<Vec<Fault>, Error> {
+fn faults_of(role: &Role<'_>, row: &Row, settings: &[(&str, &str)]) -> Result<Vec<Fault>, Error> {
     let name = role.name;
     let fault =
         |what: &str, mend: String| Fault { role: name.to_owned(), what: what.to_owned(), mend };
@@ -285,10 +314,8 @@ fn faults_of(role: &Role<'_>, row: &Row, major: u32) -> Result<Vec<Fault>, Error
     if !row.flag("set")? {
         let mut mend = format!("ALTER ROLE \"{name}\" RESET ALL;");
         mend.push_str(row.optional("within")?.unwrap_or_default());
-        for (setting, value) in settings(major) {
-            // An empty list cannot be written: it would be a list of one empty name. Ours is empty.
-            let value = if value.is_empty() { "FROM CURRENT".into() } else { format!("= {value}") };
-            mend.push_str(&format!(" ALTER ROLE \"{name}\" SET {setting} {value};"));
+        for (setting, value) in settings {
+            mend.push_str(&format!(" ALTER ROLE \"{name}\" SET {setting} = {value};"));
         }
         found.push(fault(SETTINGS, mend));
     }

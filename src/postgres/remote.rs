@@ -14,6 +14,7 @@ use tokio_postgres::{Config, NoTls, Socket};
 use super::access::DATABASE;
 use super::connect::{APPLICATION_NAME, Connection, Error, Row, Target, literal};
 use super::credentials::Login;
+use super::logins::CONNECTION_OPTIONS;
 pub use super::shown::{Place, Standing, Writes};
 use super::status::{self, SlotEntry};
 use super::tls;
@@ -202,7 +203,9 @@ fn config(login: &Login) -> Config {
         .password(login.password().reveal())
         .dbname(DATABASE)
         .application_name(APPLICATION_NAME)
-        .options("-c search_path=pg_catalog -c statement_timeout=10000");
+        .options(format!(
+            "-c search_path=pg_catalog -c statement_timeout=10000 {CONNECTION_OPTIONS}"
+        ));
     config
 }
 

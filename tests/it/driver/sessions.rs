@@ -134,7 +134,7 @@ async fn no_statement_keeps_us_out() {
 }
 
 /// What other members log in for is taken from them, and given back by the open primary.
-const OTHERS: [(&str, &str); 12] = [
+const OTHERS: [(&str, &str); 14] = [
     (
         "postgres",
         "ALTER ROLE quorate_rewind PASSWORD 'x'; ALTER ROLE quorate_replication PASSWORD 'x'",
@@ -154,6 +154,8 @@ const OTHERS: [(&str, &str); 12] = [
     ("postgres", "REVOKE EXECUTE ON FUNCTION pg_read_binary_file(text) FROM quorate_rewind"),
     ("postgres", "REVOKE EXECUTE ON FUNCTION pg_control_checkpoint() FROM PUBLIC"),
     ("postgres", "ALTER DATABASE postgres SET session_preload_libraries = 'gone'"),
+    ("postgres", "ALTER DATABASE postgres SET local_preload_libraries = 'gone'"),
+    ("postgres", "REVOKE SELECT ON pg_tablespace FROM PUBLIC"),
     ("template1", "ALTER DATABASE postgres CONNECTION LIMIT 0"),
     ("template1", "ALTER DATABASE postgres ALLOW_CONNECTIONS false"),
     ("template1", "DROP DATABASE postgres WITH (FORCE)"),
