@@ -298,6 +298,8 @@ pub struct Upkeep {
 
 /// The kinds of alarms that [`Database::maintain`] finds.
 pub const UPKEEP_ALARMS: &[AlarmCode] = &[
+    AlarmCode::Wraparound,
+    AlarmCode::CopyFailing,
     AlarmCode::WeakenedCommits,
     AlarmCode::LogicalSlots,
     AlarmCode::Impostor,

@@ -62,6 +62,11 @@ pub enum Error {
 }
 
 impl Error {
+    /// Whether the statement hit a limit of the server (SQLSTATE 54000), such as the transaction ID wraparound stop.
+    pub fn is_limit_exceeded(&self) -> bool {
+        matches!(self, Self::Server { code, .. } if code == SqlState::PROGRAM_LIMIT_EXCEEDED.code())
+    }
+
     /// Whether the statement may have been carried out all the same.
     pub fn is_unknown(&self) -> bool {
         matches!(self, Self::Deadline(_) | Self::Lost(_) | Self::Answer(_))
@@ -83,7 +88,10 @@ impl From<tokio_postgres::Error> for Error {
                 None => error.to_string(),
             });
         };
-        let message = db.message().to_owned();
+        let mut message = db.message().to_owned();
+        if let Some(hint) = db.hint().filter(|_| *db.code() == SqlState::PROGRAM_LIMIT_EXCEEDED) {
+            message = format!("{message}. HINT: {}", hint.replace('\n', " "));
+        }
         if *db.code() == SqlState::TOO_MANY_CONNECTIONS {
             Self::TooManyConnections(message)
         } else if *db.code() == SqlState::CANNOT_CONNECT_NOW {

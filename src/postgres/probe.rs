@@ -139,5 +139,12 @@ pub async fn write(session: &mut Session, deadline: Duration) -> Outcome {
         "SELECT CASE WHEN pg_is_in_recovery() THEN pg_last_wal_replay_lsn() \
          ELSE pg_logical_emit_message(true, '{PREFIX}', '{MESSAGE}') END"
     );
-    session.query_within(&sql, deadline).await.into()
+    match session.query_within(&sql, deadline).await {
+        // The wraparound stop: the disk is still probed, and clients' writes are reported as refused.
+        Err(stop) if stop.is_limit_exceeded() => session
+            .emit_without_xid(MESSAGE, deadline)
+            .await
+            .map_or_else(Outcome::from, |_| stop.into()),
+        answer => answer.into(),
+    }
 }

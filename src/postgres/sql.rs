@@ -3,7 +3,7 @@
 //! Owns reconnection and the statements that change something. What is only read is in
 //! [`super::status`].
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::connect::{Connection, Error, Question, Row, Target, literal};
 use crate::domain::types::{Lsn, Timeline};
@@ -13,6 +13,10 @@ use crate::domain::types::{Lsn, Timeline};
 /// Ours are of this session's role, or of the superuser that the data was made with, who is number 10.
 const NOT_OURS: &str = "a.pid <> pg_backend_pid() AND NOT (a.application_name = 'quorate' AND \
      a.usesysid IN (10, (SELECT usesysid FROM pg_stat_get_activity(pg_backend_pid()))))";
+
+/// How long the WAL writer gets to flush a record: three times the default `wal_writer_delay`.
+const WAL_WRITER_WAIT: Duration = Duration::from_millis(600);
+const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A held session. Not shared: a statement of one user must not wait for that of another.
 pub struct Session {
@@ -292,7 +296,49 @@ impl Session {
     /// Writes one WAL record, flushes it here, waits for nobody. Returns the position behind it.
     pub async fn emit_local(&mut self) -> Result<Lsn, Error> {
         let sql = "SELECT pg_logical_emit_message(true, 'quorate', 'barrier') AS lsn";
-        self.row(sql).await?;
+        match self.row(sql).await {
+            Ok(_) => self.flush_lsn().await,
+            Err(error) if error.is_limit_exceeded() => self.emit_barrier_without_xid().await,
+            Err(error) => Err(error),
+        }
+    }
+
+    /// The barrier at the wraparound stop. Like a commit, it returns only after its record is flushed.
+    async fn emit_barrier_without_xid(&mut self) -> Result<Lsn, Error> {
+        let end = self.emit_without_xid("barrier", self.deadline).await?;
+        let started = Instant::now();
+        loop {
+            let flushed = self.flush_lsn().await?;
+            if flushed >= end {
+                return Ok(flushed);
+            }
+            match started.elapsed() {
+                waited if waited < WAL_WRITER_WAIT => tokio::time::sleep(FLUSH_POLL_INTERVAL).await,
+                // A segment switch flushes without a transaction ID, but wastes the rest of the segment.
+                waited if waited < WAL_WRITER_WAIT + self.deadline => {
+                    self.query("SELECT pg_switch_wal()").await?;
+                }
+                waited => return Err(Error::Deadline(waited)),
+            }
+        }
+    }
+
+    /// Writes a non-transactional logical message, which needs no transaction ID, and returns its end LSN.
+    /// PostgreSQL 17 and later flush it at once. Earlier versions leave that to the WAL writer.
+    pub(super) async fn emit_without_xid(
+        &mut self,
+        content: &str,
+        deadline: Duration,
+    ) -> Result<Lsn, Error> {
+        let flush = if self.target.access.major() >= 17 { ", true" } else { "" };
+        let content = literal(content);
+        let sql = format!(
+            "SELECT pg_logical_emit_message(false, 'quorate', {content}::text{flush}) AS lsn"
+        );
+        one(self.query_within(&sql, deadline).await?)?.lsn("lsn")
+    }
+
+    async fn flush_lsn(&mut self) -> Result<Lsn, Error> {
         self.row("SELECT pg_current_wal_flush_lsn() AS lsn").await?.lsn("lsn")
     }
 }

@@ -50,6 +50,7 @@ mod doubts;
 mod encryption;
 mod error;
 mod hand_over;
+mod hazards;
 mod health;
 mod hooks;
 mod impostor;

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use super::conf::Files;
 use super::error::{self, Result};
 use super::settings_report::held_alarms;
-use super::{PgDatabase, awake, lock};
+use super::{PgDatabase, awake, hazards, lock};
 use crate::agent::driver::{Upkeep, UpkeepDuty};
 use crate::domain::alarm::{Alarm, AlarmCode};
 use crate::domain::specification::{PendingSetting, SettingsReport};
@@ -38,14 +38,14 @@ pub(super) struct Weakened {
 const WEAKENED: &str = "\
 WITH found AS (
  SELECT CASE WHEN s.setrole <> 0 THEN pg_get_userbyid(s.setrole) END AS role,
-  d.datname AS database, split_part(c.text, '=', 2) AS value
+  d.datname AS database, split_part(c.text, '=', 2) AS value, false AS in_file
  FROM pg_db_role_setting s LEFT JOIN pg_database d ON d.oid = s.setdatabase
  CROSS JOIN LATERAL unnest(s.setconfig) AS c(text)
  WHERE lower(split_part(c.text, '=', 1)) = 'synchronous_commit'
  UNION ALL
- SELECT NULL, NULL, f.setting FROM pg_show_all_file_settings() f
+ SELECT NULL, NULL, f.setting, true FROM pg_show_all_file_settings() f
  WHERE lower(f.name) = 'synchronous_commit' AND f.applied)
-SELECT role, database, value, count(*) OVER () AS total FROM found
+SELECT role, database, value, in_file, count(*) OVER () AS total FROM found
 WHERE lower(value) NOT IN ('on', 'true', 'yes', '1', 'remote_apply')
 ORDER BY role NULLS FIRST, database NULLS FIRST";
 
@@ -103,6 +103,10 @@ impl PgDatabase {
         upkeep.alarms.extend(self.put_right(&mut session, &status, duty).await?);
         if !status.in_recovery {
             upkeep.alarms.extend(self.weakened_commits(&mut session, duty).await?);
+            if duty.spec.synchronous != SynchronousMode::Async && !duty.others.is_empty() {
+                upkeep.alarms.extend(hazards::asynchronous_subscriptions(&mut session).await?);
+            }
+            upkeep.alarms.extend(hazards::wraparound(&mut session).await?);
             let major = self.binaries.major();
             upkeep.alarms.extend(logical_slots(&mut session, &status, major, duty).await?);
             upkeep.alarms.extend(self.impostor_alarms());
@@ -132,6 +136,7 @@ impl PgDatabase {
         }
         upkeep.alarms.extend(self.settings_alarms(&upkeep.settings, duty));
         upkeep.alarms.extend(self.system_alarms(duty).await?);
+        upkeep.alarms.extend(self.unreadable_file().await?);
         upkeep.alarms.extend(self.absent_addresses());
         upkeep.alarms.extend(self.address_alarm());
         upkeep.alarms.extend(self.next_start(&mut session).await?);
@@ -209,7 +214,7 @@ impl PgDatabase {
 }
 
 /// A name as SQL has it, in one short line.
-fn quoted(name: &str) -> String {
+pub(super) fn quoted(name: &str) -> String {
     let plain: String = name.chars().map(|c| if c.is_control() { '?' } else { c }).collect();
     format!("\"{}\"", plain.replace('"', "\"\""))
 }
@@ -227,6 +232,9 @@ fn weakened(row: &Row) -> std::result::Result<Alarm, connect::Error> {
         }
         (None, Some(database)) => {
             (format!("database {database}"), format!("ALTER DATABASE {} RESET", quoted(database)))
+        }
+        (None, None) if !row.flag("in_file")? => {
+            ("all roles".to_owned(), "ALTER ROLE ALL RESET".to_owned())
         }
         (None, None) => ("the server".to_owned(), "ALTER SYSTEM RESET".to_owned()),
     };

@@ -19,6 +19,7 @@ use crate::session::Transport;
 
 /// The kinds of alarms that only a primary has.
 const PRIMARY_ALARMS: &[AlarmCode] = &[
+    AlarmCode::Wraparound,
     AlarmCode::WeakenedCommits,
     AlarmCode::LogicalSlots,
     AlarmCode::Impostor,

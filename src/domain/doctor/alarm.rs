@@ -98,6 +98,7 @@ fn todo(code: AlarmCode) -> &'static str {
         AlarmCode::ConnectionsExhausted => {
             "let clients use a pool, end idle sessions, or raise max_connections"
         }
+        AlarmCode::Wraparound => super::remedy::WRAPAROUND,
         AlarmCode::Impostor => "find out who connects under the name of a member, and stop it",
         AlarmCode::PendingRestart => {
             "`hactl restart --rolling --pending` restarts the members that wait: the standbys first, \

@@ -1,5 +1,31 @@
 //! What to do about what PostgreSQL said, by its SQLSTATE (PostgreSQL manual, appendix A).
 
+/// Advice for a database that approaches or has reached the wraparound stop.
+pub(super) const WRAPAROUND: &str = "on the primary, end what holds back freezing (see pg_prepared_xacts, backend_xmin in \
+    pg_stat_activity, and xmin and catalog_xmin in pg_replication_slots), then run VACUUM in that \
+    database; a failover does not help";
+
+/// Advice for errors of PostgreSQL's programs and the operating system, which have no SQLSTATE.
+fn tool_remedy(text: &str) -> Option<&'static str> {
+    let is_copy = text.contains("pg_basebackup failed");
+    Some(if text.contains("Read-only file system") {
+        "a file system of that node is read-only, usually after an I/O error: see the kernel log, \
+         repair and remount it, then restart hanode"
+    } else if text.contains("pg_controldata failed") {
+        "the data directory is damaged or partly deleted: replace it with `hactl reinit MEMBER`"
+    } else if is_copy && text.contains("checksum") {
+        "the source of the copy has a damaged page: if it is the primary, switch over; then replace \
+         its data with `hactl reinit`"
+    } else if is_copy && text.contains("Permission denied") {
+        "move that file out of the data directory, or give it to PostgreSQL's operating system user"
+    } else if is_copy {
+        "fix the error that pg_basebackup reports; the copy is retried, and `hactl reinit MEMBER` \
+         retries it at once"
+    } else {
+        return None;
+    })
+}
+
 /// What an operator can do, where the words of a member name a code that says so.
 pub fn remedy(text: &str) -> Option<&'static str> {
     if text.starts_with(crate::readiness::PROMOTION_FAILED) {
@@ -8,7 +34,7 @@ pub fn remedy(text: &str) -> Option<&'static str> {
              fetch, all acknowledged commits",
         );
     }
-    let (_, rest) = text.rsplit_once("SQLSTATE ")?;
+    let Some((_, rest)) = text.rsplit_once("SQLSTATE ") else { return tool_remedy(text) };
     let code: String = rest.chars().take_while(char::is_ascii_alphanumeric).collect();
     Some(match code.as_str() {
         "28P01" => {
@@ -21,6 +47,12 @@ pub fn remedy(text: &str) -> Option<&'static str> {
              rule of pg_hba.conf refuses it"
         }
         "42501" => "give the right back that the message names, with GRANT, to quorate's role",
+        "54000" if text.contains("wraparound") => WRAPAROUND,
+        "53100" => "free disk space on that node",
+        "53200" => "free memory on that node, or lower work_mem and max_connections",
+        "XX001" | "XX002" => {
+            "data on that member is damaged: if it is the primary, switch over; then replace its data with `hactl reinit`"
+        }
         "53300" => "end sessions that are idle, let clients use a pool, or raise max_connections",
         "25006" => {
             "something writes whenever a session begins, such as a login event trigger: disable it"
@@ -44,5 +76,22 @@ mod tests {
         assert!(remedy(said).is_some_and(|todo| todo.contains("ALTER ROLE")));
         assert_eq!(remedy("PostgreSQL said: division by zero (SQLSTATE 22012)"), None);
         assert_eq!(remedy("a disk hangs"), None);
+    }
+
+    #[test]
+    fn lasting_errors_get_specific_advice() {
+        for (error, advice) in [
+            ("not accepting commands to avoid wraparound data loss (SQLSTATE 54000)", "VACUUM"),
+            ("pg_controldata failed (exit status: 1): could not open file", "hactl reinit"),
+            (
+                "pg_basebackup failed (exit status: 1): error: checksum error occurred",
+                "damaged page",
+            ),
+            ("pg_basebackup failed (exit status: 1): ./x: Permission denied", "move that file"),
+            ("cannot write record.json: Read-only file system (os error 30)", "remount"),
+        ] {
+            assert!(remedy(error).is_some_and(|todo| todo.contains(advice)), "{error}");
+        }
+        assert_eq!(remedy("index row size exceeds maximum (SQLSTATE 54000)"), None);
     }
 }

@@ -1,0 +1,92 @@
+//! Early warnings: conditions that do no harm yet, but will stop writes, lose rows or fail a copy later.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::time::Duration;
+
+use super::error::{self, Result};
+use super::upkeep::quoted;
+use super::{PgDatabase, blocking};
+use crate::domain::alarm::{Alarm, AlarmCode};
+use crate::postgres::connect::{self, Row};
+use crate::postgres::sql::Session;
+
+/// A file is created before it gets its owner, so newer ones are not reported.
+const FILE_AGE_MIN: Duration = Duration::from_secs(2);
+
+/// The database with the highest age beyond its threshold. Autovacuum starts freezing only at `*_freeze_max_age`, so
+/// a lower age is normal.
+const OLDEST_DATABASE: &str = "\
+SELECT d.datname, a.kind, a.age FROM pg_database d, LATERAL (VALUES
+ ('transaction', age(d.datfrozenxid), 'autovacuum_freeze_max_age'),
+ ('multixact', mxid_age(d.datminmxid), 'autovacuum_multixact_freeze_max_age')) AS a(kind, age, setting)
+WHERE d.datconnlimit <> -2 AND a.age > greatest(1000000000, current_setting(a.setting)::bigint + 100000000)
+ORDER BY a.age DESC LIMIT 1";
+
+/// Subscriptions whose apply worker does not wait for a standby's flush. The default is `off`.
+const ASYNCHRONOUS_SUBSCRIPTIONS: &str = "\
+SELECT s.subname, d.datname, s.subsynccommit FROM pg_subscription s JOIN pg_database d ON d.oid = s.subdbid
+WHERE lower(s.subsynccommit) NOT IN ('on', 'true', 'yes', '1', 'remote_apply')
+ORDER BY d.datname, s.subname LIMIT 8";
+
+/// Warns long before PostgreSQL stops assigning transaction IDs.
+pub(super) async fn wraparound(session: &mut Session) -> Result<Option<Alarm>> {
+    let alarm = |row: &Row| -> std::result::Result<Alarm, connect::Error> {
+        let (database, kind) = (row.text("datname")?, row.text("kind")?);
+        // Rounded, so that the text does not change with every transaction.
+        let millions = row.parse::<u64>("age")? / 10_000_000 * 10;
+        let text = format!(
+            "database {database} is over {millions} million {kind} IDs old; PostgreSQL refuses writes at about 2140 million"
+        );
+        Ok(Alarm::new(AlarmCode::Wraparound, text))
+    };
+    let rows = session.query(OLDEST_DATABASE).await.map_err(error::sql)?;
+    rows.first().map(alarm).transpose().map_err(error::sql)
+}
+
+/// Subscriptions that lose rows at a failover. They are not altered automatically: `off` may be deliberate, and
+/// waiting for standbys slows the apply worker down.
+pub(super) async fn asynchronous_subscriptions(session: &mut Session) -> Result<Vec<Alarm>> {
+    let alarm = |row: &Row| -> std::result::Result<Alarm, connect::Error> {
+        let (name, database) = (row.text("subname")?, row.text("datname")?);
+        let text = format!(
+            "subscription {name} has synchronous_commit = {}, so a failover can lose rows that the \
+             publisher will not send again; run in database {database}: ALTER SUBSCRIPTION {} SET \
+             (synchronous_commit = on)",
+            row.text("subsynccommit")?,
+            quoted(name)
+        );
+        let subject = format!("subscription {name} in database {database}");
+        Ok(Alarm::about(AlarmCode::WeakenedCommits, subject, text))
+    };
+    let rows = session.query(ASYNCHRONOUS_SUBSCRIPTIONS).await.map_err(error::sql)?;
+    rows.iter().map(alarm).collect::<std::result::Result<_, _>>().map_err(error::sql)
+}
+
+impl PgDatabase {
+    /// Warns of a file at the top of the data directory that `pg_basebackup` and `pg_rewind` would fail on.
+    pub(super) async fn unreadable_file(&self) -> Result<Option<Alarm>> {
+        let (pgdata, user) = (self.settings.layout.pgdata.clone(), self.user.clone());
+        let found = blocking(move || first_unreadable(&pgdata, user.uid())).await?;
+        Ok(found.map(|path| {
+            let user = self.user.name();
+            let text = format!(
+                "user {user} cannot read {path}, so this member can be neither rewound nor copied; \
+                 move it out of the data directory, or chown it to {user}"
+            );
+            Alarm::about(AlarmCode::CopyFailing, "unreadable file", text)
+        }))
+    }
+}
+
+fn first_unreadable(dir: &Path, uid: u32) -> Option<String> {
+    let is_unreadable = |file: std::fs::Metadata| {
+        // Group bits count as readable: they also stand for ACL entries.
+        let read_bits = if file.uid() == uid { 0o400 } else { 0o044 };
+        let age = file.modified().ok().and_then(|at| at.elapsed().ok());
+        file.mode() & read_bits == 0 && age.is_none_or(|age| age >= FILE_AGE_MIN)
+    };
+    let entries = std::fs::read_dir(dir).ok()?.flatten();
+    let unreadable = entries.filter(|entry| entry.metadata().is_ok_and(is_unreadable));
+    unreadable.map(|entry| entry.path().display().to_string()).min()
+}
