@@ -8,9 +8,11 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::path::PathBuf;
 use std::str::FromStr;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use tokio::task::AbortHandle;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::tls::MakeTlsConnect;
 use tokio_postgres::{
@@ -26,6 +28,9 @@ pub const APPLICATION_NAME: &str = "quorate";
 
 /// Limit of a statement on the server. It ends statements whose caller is gone.
 const STATEMENT_TIMEOUT_MS: u32 = 10_000;
+
+/// How long a dropped connection may take to close cleanly.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How many notices are kept.
 const NOTICES_MAX: usize = 64;
@@ -186,11 +191,26 @@ impl Target {
 }
 
 /// Drives a connection for as long as it is kept.
-pub struct Driver(tokio::task::JoinHandle<()>);
+pub struct Driver {
+    task: AbortHandle,
+    /// Statements that were sent and not answered. Only a connection without any is closed cleanly.
+    unanswered: AtomicUsize,
+}
 
 impl Drop for Driver {
     fn drop(&mut self) {
-        self.0.abort();
+        match tokio::runtime::Handle::try_current() {
+            // With its client gone, the task sends Terminate and shuts TLS down. Otherwise the server logs
+            // "Connection reset by peer".
+            Ok(runtime) if *self.unanswered.get_mut() == 0 => {
+                let task = self.task.clone();
+                runtime.spawn(async move {
+                    tokio::time::sleep(CLOSE_TIMEOUT).await;
+                    task.abort();
+                });
+            }
+            _ => self.task.abort(),
+        }
     }
 }
 
@@ -205,7 +225,7 @@ pub struct Connection {
     notices: Arc<Mutex<VecDeque<String>>>,
     /// The names of statements that it has planned.
     planned: Mutex<BTreeSet<&'static str>>,
-    _driver: Driver,
+    driver: Driver,
 }
 
 impl Connection {
@@ -283,12 +303,15 @@ impl Connection {
                 }
             }
         });
-        Ok(Self { client, notices, planned: Mutex::default(), _driver: Driver(task) })
+        let driver = Driver { task: task.abort_handle(), unanswered: AtomicUsize::new(0) };
+        Ok(Self { client, notices, planned: Mutex::default(), driver })
     }
 
     /// The client itself, for whoever has more to say than [`Connection::query`], and what drives it.
     pub fn into_client(self) -> (Client, Driver) {
-        (self.client, self._driver)
+        // The caller's statements are not tracked.
+        self.driver.unanswered.fetch_add(1, Ordering::Relaxed);
+        (self.client, self.driver)
     }
 
     /// Whether the connection is known to be gone.
@@ -299,8 +322,12 @@ impl Connection {
     /// Runs statements and returns all their rows, in order. After an error other than
     /// [`Error::Server`] the connection must not be used again.
     pub async fn query(&self, sql: &str, deadline: Duration) -> Result<Vec<Row>, Error> {
+        self.driver.unanswered.fetch_add(1, Ordering::Relaxed);
         let messages = match tokio::time::timeout(deadline, self.client.simple_query(sql)).await {
-            Ok(answer) => answer?,
+            Ok(answer) => {
+                self.driver.unanswered.fetch_sub(1, Ordering::Relaxed);
+                answer?
+            }
             Err(_) => return Err(Error::Deadline(deadline)),
         };
         let row = |m| match m {
