@@ -255,6 +255,8 @@ pub struct Other {
 /// What a member is to look after.
 #[derive(Debug, Clone, PartialEq)]
 pub struct UpkeepDuty {
+    /// Slots to drop if they exist: those of removed members, and the one named after this member.
+    pub obsolete_slots: Vec<String>,
     /// All other members.
     pub others: Vec<Other>,
     /// The synchronous configuration that the primary runs with; `None` on a standby.

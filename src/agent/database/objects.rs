@@ -274,6 +274,7 @@ mod tests {
             extensions: vec!["hstore".into(), "pg_stat_statements".into()],
         });
         let mut duty = UpkeepDuty {
+            obsolete_slots: Vec::new(),
             others: vec![Other {
                 member: member("b"),
                 position: None,

@@ -9,8 +9,8 @@ use super::archive::Wanted;
 use super::member_slot::Need;
 use super::{PgDatabase, awake, lock};
 use crate::agent::driver::{Upkeep, UpkeepDuty};
-use crate::agent::steps::slots::{self, ARCHIVE, Step, Watch, target};
-use crate::domain::alarm::NoticeCode;
+use crate::agent::steps::slots::{self, ARCHIVE, PREFIX, Step, Watch, target};
+use crate::domain::alarm::{Alarm, AlarmCode, NoticeCode};
 use crate::domain::types::{Lsn, MemberName};
 use crate::postgres::connect;
 use crate::postgres::feedback;
@@ -39,6 +39,15 @@ fn step_for_archive(
         // Also where it is not known yet what is owed: this slot may keep the only copy.
         _ => Step::Leave,
     }
+}
+
+fn reserved_prefix(name: &str) -> Alarm {
+    let text = format!(
+        "slot {name} has the reserved prefix {PREFIX} and belongs to no member, so it is not copied \
+         to standbys and a failover loses it; create it under another name, then run SELECT \
+         pg_drop_replication_slot('{name}')"
+    );
+    Alarm::about(AlarmCode::SlotHoldsWal, format!("reserved name {name}"), text)
 }
 
 /// The slots of the server, by one session.
@@ -99,7 +108,9 @@ impl PgDatabase {
         upkeep: &mut Upkeep,
     ) {
         let mut own = Kept { database: self, session };
-        slots::keep(&mut own, &status.slots, replay, duty, awake(), &mut upkeep.problems).await;
+        let foreign =
+            slots::keep(&mut own, &status.slots, replay, duty, awake(), &mut upkeep.problems).await;
+        upkeep.alarms.extend(foreign.iter().map(|name| reserved_prefix(name)));
         if let Err(e) = self.keep_for_archive(session, status, replay, duty).await {
             upkeep.problems.push(format!("slot {ARCHIVE} is not kept: {e}"));
         }

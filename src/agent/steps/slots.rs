@@ -175,6 +175,7 @@ pub fn is_worth_a_move(from: Lsn, to: Lsn) -> bool {
 
 /// Makes, moves, releases and drops the slots of the other members. `shown` are the slots that there
 /// are; `replay` is a standby's own position, `None` on a primary. What fails is added to `problems`.
+/// Returns the names of physical slots that have our prefix but are not known to be ours. Those are left alone.
 pub async fn keep<S: Slots>(
     slots: &mut S,
     shown: &BTreeMap<String, Slot>,
@@ -182,7 +183,7 @@ pub async fn keep<S: Slots>(
     duty: &UpkeepDuty,
     now: Awake,
     problems: &mut Vec<String>,
-) {
+) -> Vec<String> {
     slots.watch(|watch| watch.look(shown, &duty.others, now));
     for other in &duty.others {
         let name = other.member.slot_name();
@@ -202,11 +203,17 @@ pub async fn keep<S: Slots>(
             && s.name != ARCHIVE
             && s.physical
             && !s.temporary
-            && s.active_pid.is_none()
     });
-    for slot in nobodys {
-        if let Err(e) = slots.remove(&slot.name).await {
-            problems.push(format!("slot {} is nobody's and was not dropped: {e}", slot.name));
+    let (obsolete, foreign): (Vec<&Slot>, Vec<&Slot>) = nobodys.partition(|slot| {
+        duty.obsolete_slots.contains(&slot.name)
+            || slots.watch(|watch| watch.seen.contains(&slot.name))
+    });
+    for slot in obsolete.into_iter().filter(|slot| slot.active_pid.is_none()).collect::<Vec<_>>() {
+        match slots.remove(&slot.name).await {
+            Ok(_) => tracing::info!(slot = %slot.name, "dropped the slot of a former member"),
+            Err(e) => {
+                problems.push(format!("slot {} is nobody's and was not dropped: {e}", slot.name))
+            }
         }
         slots.watch(|watch| {
             watch.seen.remove(&slot.name);
@@ -215,6 +222,7 @@ pub async fn keep<S: Slots>(
     }
     let there = shown.keys().filter(|name| wanted.contains(*name)).cloned();
     slots.watch(|watch| watch.seen.extend(there));
+    foreign.into_iter().map(|slot| slot.name.clone()).collect()
 }
 
 async fn take_step<S: Slots>(
@@ -345,6 +353,7 @@ mod tests {
             };
             let spec = ClusterSpec { slot_ttl_ms: 60_000, ..ClusterSpec::of(vec![]) };
             let duty = UpkeepDuty {
+                obsolete_slots: Vec::new(),
                 others: vec![],
                 sync: None,
                 spec,
@@ -374,6 +383,7 @@ mod tests {
             (31, true, Step::Drop),
         ] {
             let duty = UpkeepDuty {
+                obsolete_slots: Vec::new(),
                 others: vec![],
                 sync: None,
                 spec: spec.clone(),

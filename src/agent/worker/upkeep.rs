@@ -86,7 +86,10 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         }
         let addresses = state.members.values().map(|member| member.address.clone());
         self.shared.database.learn_addresses(&addresses.collect::<Vec<_>>());
+        let slotless = state.removed.keys().chain([&self.shared.member.name]);
+        let obsolete_slots = slotless.map(MemberName::slot_name).collect();
         let upkeep_duty = UpkeepDuty {
+            obsolete_slots,
             others,
             sync: state.current_sync().filter(|_| primary).cloned(),
             spec: state.spec.clone(),

@@ -373,6 +373,7 @@ pub fn upkeep_duty_for(others: &[(&str, bool, u64)]) -> UpkeepDuty {
         preloaded: Vec::new(),
     };
     UpkeepDuty {
+        obsolete_slots: Vec::new(),
         others: others.iter().map(other).collect(),
         sync: None,
         spec: spec(),
