@@ -57,6 +57,9 @@ pub enum Error {
     /// PostgreSQL, or a tool of it, refused.
     #[error("{0}")]
     Failed(String),
+    /// `pg_basebackup` failed. The member's old data directory is untouched.
+    #[error("{0}")]
+    CopyFailed(String),
     /// The machine does not allow it: a directory, a port, a user, a namespace.
     #[error("{0}")]
     Machine(String),
@@ -294,6 +297,8 @@ pub struct Upkeep {
     pub settings: SettingsReport,
     /// Slots of clients that it has.
     pub slots: Vec<ClientSlot>,
+    /// On a primary: the first few unlogged tables.
+    pub unlogged_tables: Vec<String>,
     /// Why a standby has to be started anew, if so.
     pub restart: Option<String>,
 }

@@ -5,7 +5,7 @@ use super::hooks::Role;
 use crate::domain::alarm::NoticeCode;
 use crate::domain::lease::HolderLease;
 use crate::domain::lineage::Lineage;
-use crate::domain::observation::{ClientSlot, Fencing, Reloaded, Restored, Service};
+use crate::domain::observation::{AbandonedCopy, ClientSlot, Fencing, Reloaded, Restored, Service};
 use crate::domain::specification::SettingsReport;
 use crate::domain::types::{BootTime, Epoch, GuardId, Lsn};
 
@@ -28,6 +28,8 @@ pub(super) struct Life {
     pub settings: SettingsReport,
     /// Slots of clients that it has.
     pub slots: Vec<ClientSlot>,
+    /// On a primary: the first few unlogged tables.
+    pub unlogged_tables: Vec<String>,
     /// Whether the primary has to be given up.
     pub hung: bool,
     /// The epoch that the renewer claims.
@@ -90,6 +92,8 @@ pub(super) struct Past {
     pub primary_end: Option<(Epoch, Lsn)>,
     /// What became of the last reload that the operator asked for.
     pub reloaded: Option<Reloaded>,
+    /// The last reinitialization for which every source failed.
+    pub abandoned_copy: Option<AbandonedCopy>,
     /// What was found of data that was restored for the last operation by which it is to take over.
     pub restored: Option<Restored>,
     /// The operation by which the operator accepts loss, and since when it is known.

@@ -345,6 +345,8 @@ impl<D: Database, C: Clock> Shared<D, C> {
             settings: inner.life.settings.clone(),
             slots: inner.life.slots.clone(),
             oldest: self.database.server().oldest,
+            abandoned_copy: inner.past.abandoned_copy.clone(),
+            unlogged_tables: inner.life.unlogged_tables.clone(),
             archived: self.database.archived(),
             backups: self.database.backups(),
             replaying: inner.replaying(),

@@ -3,6 +3,7 @@
 mod adopt;
 mod archive;
 mod catch_up;
+mod copy_failures;
 mod course;
 mod disk_space;
 #[cfg(all(test, not(quorate_sim)))]
@@ -134,6 +135,7 @@ struct Worker<RT, T, D, C> {
     /// Standbys that a copy was begun from since the last one that was proven, and when: the next
     /// is taken from elsewhere.
     spent_sources: BTreeMap<MemberName, BootTime>,
+    copy_failures: copy_failures::CopyFailures,
     /// The data that was taken over in this run of the agent, and for which life of the cluster.
     adopted: Option<(SystemId, u64)>,
     /// The leadership that was seen last: its epoch, whether it is closed, and how far it is.
@@ -243,6 +245,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             ends: judge::Ends::default(),
             doing: None,
             spent_sources: BTreeMap::new(),
+            copy_failures: copy_failures::CopyFailures::default(),
             adopted: None,
             tenure: None,
             tenure_at: BootTime::default(),

@@ -90,6 +90,12 @@ impl Operations {
             Restart::Rolling { guards } => guards.keys().map(ToString::to_string).collect(),
             _ => vec![about.clone()],
         };
+        if agreed
+            .active_primary()
+            .is_some_and(|primary| answer.members.contains(&primary.to_string()))
+        {
+            answer.unlogged_tables = seen.unlogged_tables(agreed);
+        }
         if !request.dry_run {
             let expect_epoch = agreed.epoch;
             let begun = v1::Operation {

@@ -116,7 +116,9 @@ impl Operations {
                 return Err(Error::Checks(vec![OperationProblem::UnknownMember(unknown.clone())]));
             }
             let target = wanted.as_ref().map(ToString::to_string).unwrap_or_default();
-            let mut answer = v1::SwitchoverResponse { target, ..Default::default() };
+            let unlogged_tables = self.seen(&cluster).unlogged_tables(agreed);
+            let mut answer =
+                v1::SwitchoverResponse { target, unlogged_tables, ..Default::default() };
             if !request.dry_run {
                 let what = Later::Switchover { target: wanted };
                 answer.operation = Some(self.schedule(cluster, at, what, by, token).await?);
@@ -149,6 +151,7 @@ impl Operations {
                     problems,
                     lacked_slots,
                     clients: None,
+                    unlogged_tables: seen.unlogged_tables(agreed),
                 });
             }
             Err(problems) => return Err(Error::Checks(problems)),
@@ -162,6 +165,7 @@ impl Operations {
             target: target.to_string(),
             problems: Vec::new(),
             lacked_slots: lacked(&target),
+            unlogged_tables: seen.unlogged_tables(agreed),
             clients,
         };
         if !request.dry_run {

@@ -8,7 +8,7 @@ use super::Context;
 use super::confirm::Consent;
 use super::failure::Failure;
 use super::follow::{Wait, finish};
-use super::operate::{refuse_on, report, requested_by};
+use super::operate::{refuse_on, report, requested_by, unlogged_warning};
 use super::operation::one;
 use super::output;
 use super::when;
@@ -113,11 +113,17 @@ pub(super) async fn restart(mut context: Context, args: &RestartArgs) -> Result<
             (None, []) => "the members would be restarted".to_owned(),
             (None, members) => format!("these would be restarted: {}", members.join(", ")),
         };
+        let unlogged = unlogged_warning(&checked.unlogged_tables);
         if args.dry_run {
-            return report(context.format, &checked, &would, &checked.problems);
+            return report(
+                context.format,
+                &checked,
+                &format!("{would}{unlogged}"),
+                &checked.problems,
+            );
         }
         refuse_on(&checked.problems)?;
-        args.consent.ask(&question(args, &cluster, &checked.members))?;
+        args.consent.ask(&format!("{}{unlogged}", question(args, &cluster, &checked.members)))?;
     }
     let request = v1::RestartRequest { dry_run: false, ..request };
     let begun = context.client.restart(request).await?.operation;

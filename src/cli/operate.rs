@@ -80,6 +80,7 @@ pub(super) async fn switchover(mut context: Context, args: &SwitchoverArgs) -> R
         for line in checked.clients.iter().flat_map(disturbed) {
             would.push_str(&format!("\n{line}"));
         }
+        would.push_str(&unlogged_warning(&checked.unlogged_tables));
         return report(context.format, &checked, &would, &checked.problems);
     }
     let checked = await_slots(&mut context, &request).await?;
@@ -99,7 +100,7 @@ pub(super) async fn switchover(mut context: Context, args: &SwitchoverArgs) -> R
             "Make {who} the primary of cluster {cluster}{when}{without}? Open transactions are lost, \
              and writes stop for a moment."
         );
-        args.consent.ask(&question)?;
+        args.consent.ask(&format!("{question}{}", unlogged_warning(&checked.unlogged_tables)))?;
     }
     let request = v1::SwitchoverRequest { dry_run: false, ..request };
     let begun = context.client.switchover(request).await?.operation;
@@ -124,6 +125,14 @@ async fn await_slots(
         let seconds = SLOTS_MAX.as_secs();
         progress.show(&format!("waiting for up to {seconds} s: {slots}"));
         sleep(LOOK_EVERY).await;
+    }
+}
+
+/// A line to append that names the unlogged tables; empty if there are none.
+pub(super) fn unlogged_warning(tables: &[String]) -> String {
+    match tables {
+        [] => String::new(),
+        _ => format!("\nThese unlogged tables lose all their rows: {}.", tables.join(", ")),
     }
 }
 

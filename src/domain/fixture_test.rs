@@ -114,6 +114,8 @@ pub fn report(name: &str, condition: Condition) -> Report {
         life: 0,
         copied_for: 0,
         oldest: None,
+        abandoned_copy: None,
+        unlogged_tables: Vec::new(),
         backups: None,
         service: Default::default(),
         slots: Vec::new(),

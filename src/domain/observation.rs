@@ -127,6 +127,12 @@ pub struct Report {
     /// On a primary: the oldest transaction of a client that has been open for a while.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub oldest: Option<OpenTransaction>,
+    /// The last reinitialization that failed and left the member with its old data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub abandoned_copy: Option<AbandonedCopy>,
+    /// On a primary: the first few unlogged tables, as `database.schema.table`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unlogged_tables: Vec<String>,
     /// What it knows of the cluster's backups; `None` where there are none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backups: Option<Coverage>,
@@ -168,6 +174,23 @@ pub struct Service {
     /// Whether it gets ready to stop in order, or does so, and gets on with it.
     #[serde(default)]
     pub readies: bool,
+}
+
+impl Observations {
+    /// The primary's unlogged tables as last reported. They are empty on the next primary.
+    pub fn unlogged_tables(&self, state: &ClusterState) -> Vec<String> {
+        let primary = state.active_primary().and_then(|name| self.members.get(name));
+        primary.map(|observed| observed.report.unlogged_tables.clone()).unwrap_or_default()
+    }
+}
+
+/// A reinitialization for which every source failed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AbandonedCopy {
+    /// The operation's ID.
+    pub operation: u64,
+    /// The errors of `pg_basebackup`.
+    pub error: String,
 }
 
 /// What became of a reload.

@@ -224,7 +224,7 @@ async fn copy_new(
             Command::new(&own.program, &OsUser::current()?, job.deadline).args(&own.arguments)
         }
     };
-    let output = command
+    let mut output = command
         .run_with(|piece| {
             for byte in piece {
                 if !matches!(byte, b'\r' | b'\n') {
@@ -238,6 +238,9 @@ async fn copy_new(
             }
         })
         .await?;
+    if !output.success {
+        output.stderr = diagnostics(&output.stderr);
+    }
     let output = os_user::check("pg_basebackup", output)?;
     let Some((start, timeline, end)) = parse_positions(&output.stderr) else {
         return Err(Error::Positions { output: output.stderr });
@@ -304,6 +307,24 @@ fn install(
     Ok(kept_aside)
 }
 
+/// The output of a failed run without its progress lines: errors first, since alarms are cut to a few hundred bytes.
+fn diagnostics(stderr: &str) -> String {
+    let lines =
+        stderr.split(['\r', '\n']).map(|line| line.trim().trim_start_matches("pg_basebackup: "));
+    let lines: Vec<&str> =
+        lines.filter(|line| !line.is_empty() && parse_progress(line).is_none()).collect();
+    let mut kept: Vec<&str> = Vec::new();
+    for marks in [["error:", "fatal:"], ["detail:", "hint:"], ["warning:", "could not"]] {
+        let is_marked = |line: &&str| marks.iter().any(|mark| line.to_lowercase().contains(mark));
+        for line in lines.iter().copied().filter(is_marked).take(2) {
+            if !kept.contains(&line) {
+                kept.push(line);
+            }
+        }
+    }
+    if kept.is_empty() { lines.join("; ") } else { kept.join("; ") }
+}
+
 /// Parses a line of progress, such as `12345/67890 kB (18%), 0/1 tablespace`. Total.
 pub fn parse_progress(line: &str) -> Option<Progress> {
     let (done, rest) = line.trim_start().split_once('/')?;
@@ -368,6 +389,18 @@ mod tests {
         assert!(matches!(refused, Err(Error::Unfinished(_))), "{refused:?}");
         assert!(layout.pgdata.join("new").exists());
         assert_eq!(layout.list_aside().unwrap().len(), 1);
+    }
+
+    #[test]
+    fn errors_are_kept_and_progress_is_dropped() {
+        let stderr = "pg_basebackup: checkpoint completed\n 10/20 kB (50%), 0/1 tablespace\r\
+                      WARNING:  checksum verification failed in file \"./base/5/1\"\n\
+                      20/20 kB (100%), 1/1 tablespace\n\
+                      pg_basebackup: error: checksum error occurred\n";
+        let expected = "error: checksum error occurred; \
+                        WARNING:  checksum verification failed in file \"./base/5/1\"";
+        assert_eq!(diagnostics(stderr), expected);
+        assert_eq!(diagnostics("10/20 kB (50%)\nkilled\n"), "killed");
     }
 
     #[test]

@@ -52,6 +52,7 @@ impl PgDatabase {
         duty: &FollowDuty,
         progress: Progress,
     ) -> Result<SystemId> {
+        let mut is_untouched = true;
         if self.may_use_backups() {
             let begun = Instant::now();
             let copied = self.copy_member(duty, progress.clone(), true).await;
@@ -64,10 +65,17 @@ impl PgDatabase {
                     self.note(NoticeCode::Copied, text.to_owned());
                     return Ok(system_id);
                 }
-                Err(error) => info!(%error, "the backups do not serve for a copy"),
+                Err(error) => {
+                    info!(%error, "the backups do not serve for a copy");
+                    // Other errors can come after the old data directory was replaced.
+                    is_untouched = matches!(error, Error::CopyFailed(_));
+                }
             }
         }
-        self.copy_member(duty, progress, false).await
+        match self.copy_member(duty, progress, false).await {
+            Err(Error::CopyFailed(why)) if !is_untouched => Err(Error::Failed(why)),
+            copied => copied,
+        }
     }
 
     /// Whether the backups are tried first: not soon after a copy from them, which did not last, nor after

@@ -67,7 +67,7 @@ impl Share {
 
 impl PgDatabase {
     pub(super) async fn space_for_copy(&self, duty: &FollowDuty) -> Result<CopySpace> {
-        let need = self.need_of(duty).await;
+        let need = self.need_of(duty).await?;
         let (layout, user) = (self.settings.layout.clone(), self.user.clone());
         let count_max = self.settings.aside_count_max;
         let looked = blocking(move || {
@@ -92,31 +92,27 @@ impl PgDatabase {
 
     /// How much the primary has; nothing where it does not tell, since the want of a number is no want
     /// of room.
-    async fn need_of(&self, duty: &FollowDuty) -> CopyNeed {
+    async fn need_of(&self, duty: &FollowDuty) -> Result<CopyNeed> {
         let known = lock(&self.memory).copy_need.clone();
         let is_new = |n: &CopyNeed| n.address == duty.address && n.at.elapsed() < COUNTED_FOR;
         if let Some(need) = known.filter(is_new) {
-            return need;
+            return Ok(need);
         }
-        let ask = async {
-            let remote = self.remote(&duty.address)?;
-            let tablespaces = remote.tablespaces(QUESTION).await.map_err(error::sql)?;
-            let bytes = remote.data_bytes(COUNT).await.map_err(error::sql)?;
-            Ok::<_, Error>((bytes, tablespaces))
-        };
+        // The copy needs this list too, so a failure must surface now, while the standby still runs.
+        let remote = self.remote(&duty.address)?;
+        let tablespaces = remote.tablespaces(QUESTION).await.map_err(error::sql)?;
         let (address, at) = (duty.address.clone(), Instant::now());
-        match ask.await {
-            Ok((bytes, tablespaces)) => {
+        Ok(match remote.data_bytes(COUNT).await {
+            Ok(bytes) => {
                 let need = CopyNeed { address, at, bytes, tablespaces };
                 lock(&self.memory).copy_need = Some(need.clone());
                 need
             }
             Err(error) => {
                 warn!(%error, "how much room a copy needs is not known");
-                let (bytes, tablespaces) = Default::default();
-                CopyNeed { address, at, bytes, tablespaces }
+                CopyNeed { address, at, bytes: BTreeMap::new(), tablespaces }
             }
-        }
+        })
     }
 }
 

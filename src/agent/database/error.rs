@@ -76,6 +76,9 @@ pub(super) fn rewind(error: rewind::Error) -> Error {
 
 pub(super) fn copy(error: basebackup::Error) -> Error {
     match error {
+        basebackup::Error::Run(error @ os_user::Error::Failed { .. }) => {
+            Error::CopyFailed(error.to_string())
+        }
         basebackup::Error::Run(error) => run(error),
         basebackup::Error::Layout(_) => Error::Machine(error.to_string()),
         other => Error::Failed(other.to_string()),

@@ -82,6 +82,7 @@ mod starting;
 mod survey;
 mod system;
 mod turn_back;
+mod unlogged;
 mod upkeep;
 mod wal;
 
@@ -249,6 +250,8 @@ struct Life {
     logins: logins::Watch,
     /// Commits that were found to be weakened, and when that was looked for.
     weakened: upkeep::Weakened,
+    /// Unlogged tables, by database.
+    unlogged: unlogged::Scans,
 }
 
 impl Memory {

@@ -130,6 +130,7 @@ impl PgDatabase {
         } else {
             if duty.active {
                 self.renew_passwords(&mut session).await?;
+                upkeep.unlogged_tables = self.unlogged_tables(&mut session).await?;
                 upkeep.alarms.extend(self.keep_logins(&mut session).await?);
             }
             upkeep.alarms.extend(self.keep_objects(duty, &upkeep.settings));

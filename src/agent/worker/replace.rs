@@ -6,19 +6,21 @@ use std::time::Duration;
 
 use tracing::{info, warn};
 
+use super::copy_failures::CopyFailures;
 use super::sight::Before;
 use super::{QUICK, SLOW, Worker};
 use crate::agent::driver::{Database, Error, Rewound};
 use crate::agent::life::Symptoms;
 use crate::agent::poll::Snapshot;
 use crate::clock::Clock;
-use crate::domain::alarm::{AlarmCode, NoticeCode};
+use crate::domain::alarm::{Alarm, AlarmCode, NoticeCode, bounded};
 use crate::domain::desired::{Desired, FollowDuty, Upstream, desired_on};
+use crate::domain::level::Level;
 use crate::domain::mutant::{Mutant, without};
-use crate::domain::observation::{Condition, Data};
-use crate::domain::record::DataMark;
+use crate::domain::observation::{AbandonedCopy, Condition, Data};
+use crate::domain::record::{DataMark, MemberRecord};
 use crate::domain::state::ClusterSpec;
-use crate::domain::types::{Epoch, NodeName};
+use crate::domain::types::{Epoch, MemberName, NodeName};
 use crate::runtime::{self, Runtime};
 use crate::session::Transport;
 use crate::watch;
@@ -27,6 +29,19 @@ use crate::watch;
 const QUESTION: Duration = Duration::from_secs(4);
 /// For how long no second copy is begun from a standby.
 const SPENT: Duration = Duration::from_secs(600);
+
+/// How long a reinitialization waits for an unavailable standby after all other sources have failed.
+const FALLBACK_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Where the next copy comes from.
+enum CopySource {
+    Primary,
+    Standby(Upstream),
+    /// Every available source keeps failing. `is_final` once no other one is worth waiting for.
+    None {
+        is_final: bool,
+    },
+}
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     /// Ends when the state no longer asks for `duty`.
@@ -163,6 +178,81 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         None
     }
 
+    /// The `hactl reinit` that is the only reason for this copy: without it the member would stream with its data.
+    fn optional_copy(&self, duty: &FollowDuty) -> Option<u64> {
+        // An older leader would report an abandoned operation as completed.
+        let is_understood = self.news.borrow().level >= Level::THIRD;
+        let inner = self.shared.lock();
+        let symptoms = &inner.symptoms;
+        let is_usable = inner.record.data == DataMark::Intact
+            && matches!(inner.data, Data::Present { .. })
+            && !(symptoms.rewind_failed || symptoms.source_lacks_wal || symptoms.unstartable);
+        duty.copy_anew.filter(|id| is_understood && is_usable && inner.record.copied_for < *id)
+    }
+
+    /// Prefers a standby tagged `clonefrom`, then the primary, then any other standby.
+    async fn choose_source(
+        &mut self,
+        duty: &FollowDuty,
+        spec: &ClusterSpec,
+        is_optional: bool,
+    ) -> CopySource {
+        if let Some(standby) = self.copy_source(duty, spec).await {
+            self.spent_sources.insert(standby.member.clone(), self.shared.clock.now());
+            return CopySource::Standby(standby);
+        }
+        let (now, failures) = (self.shared.clock.now(), &self.copy_failures);
+        let is_avoided = |source: &MemberName| match is_optional {
+            true => failures.is_persistent(source),
+            false => failures.is_backing_off(source, now),
+        };
+        if !is_avoided(&duty.primary) {
+            return CopySource::Primary;
+        }
+        let state = self.news.borrow().clusters.get(&self.shared.member.cluster).cloned();
+        let fallbacks: Vec<Upstream> = duty
+            .others
+            .iter()
+            .filter(|name| {
+                **name != duty.primary
+                    && !is_avoided(name)
+                    && !self.spent_sources.contains_key(*name)
+            })
+            .filter_map(|name| {
+                let address = state.as_ref()?.members.get(name)?.address.clone();
+                Some(Upstream { member: name.clone(), address })
+            })
+            .collect();
+        let is_final = fallbacks.is_empty() || failures.since_last(now) >= FALLBACK_TIMEOUT;
+        for standby in fallbacks {
+            let work = self.shared.database.check_standby(duty, &standby, spec);
+            if self.interruptible("asking a standby", QUESTION, work).await.is_ok() {
+                return CopySource::Standby(standby);
+            }
+        }
+        CopySource::None { is_final }
+    }
+
+    /// Fails a `hactl reinit`, so that the member streams again with its old data.
+    async fn abandon_copy(&mut self, operation: u64, error: &str) -> Result<(), Error> {
+        warn!(member = %self.shared.member.name, %error, "reinitialization abandoned; keeping the old data");
+        // Set first: a report with only the new `copied_for` would mean success.
+        self.shared.lock().past.abandoned_copy =
+            Some(AbandonedCopy { operation, error: bounded(error) });
+        // The leader counts on this data again only once the request is durably void.
+        self.record(|r| r.copied_for = r.copied_for.max(operation)).await?;
+        self.shared.news.notify_one();
+        Ok(())
+    }
+
+    fn note_copy_failure(&mut self, source: &MemberName, error: &str, took: Duration) {
+        warn!(member = %self.shared.member.name, %source, %error, "pg_basebackup attempt failed");
+        self.copy_failures.record(source, error, took, self.shared.clock.now());
+        if let Some(summary) = self.copy_failures.summary() {
+            self.shared.raise(Alarm::new(AlarmCode::CopyFailing, summary));
+        }
+    }
+
     pub(super) async fn clone_from(
         &mut self,
         duty: &FollowDuty,
@@ -176,15 +266,25 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             return Err(self.patient(error));
         }
         self.disk_space_for_copy(duty).await.map_err(|error| self.patient(error))?;
-        let standby = self.copy_source(duty, spec).await;
+        self.copy_failures.enter(duty.epoch, duty.copy_anew);
+        let optional = self.optional_copy(duty);
+        let source = self.choose_source(duty, spec, optional.is_some()).await;
         if self.is_overtaken() {
             // Nothing was touched yet.
             return Err(Error::NotReady("the copy is not asked for any more".to_owned()));
         }
+        let standby = match source {
+            CopySource::Primary => None,
+            CopySource::Standby(standby) => Some(standby),
+            CopySource::None { is_final } => {
+                let error = self.copy_failures.summary().unwrap_or_default();
+                return match optional.filter(|_| is_final) {
+                    Some(operation) => self.abandon_copy(operation, &error).await,
+                    None => Err(Error::Failed(error)),
+                };
+            }
+        };
         let source = standby.as_ref().map_or(&duty.primary, |s| &s.member).clone();
-        if let Some(standby) = &standby {
-            self.spent_sources.insert(standby.member.clone(), self.shared.clock.now());
-        }
         let duty = &FollowDuty { sources: standby.into_iter().collect(), ..duty.clone() };
         let from = source.clone();
         let cloning = move |done_bytes, total_bytes| Condition::Cloning {
@@ -194,6 +294,9 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         };
         self.shared.update(|inner| inner.busy = Some(cloning(0, 0)));
         self.stop_server().await?;
+        let (before, started) = (self.shared.lock().record.clone(), self.shared.clock.now());
+        // Stopping the server can reveal that its data is not usable after all.
+        let optional = optional.and(self.optional_copy(duty));
         self.begin_replacing(duty).await?;
         info!(member = %self.shared.member.name, source = %from, "a copy is begun");
         let shared = self.shared.clone();
@@ -204,10 +307,22 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         // It can take hours, and is begun anew anyway after a stop.
         let copied = self.unless_ended(copying).await;
         let copied = copied.unwrap_or_else(|| Err(Error::NotReady("the agent stops".to_owned())));
+        if let Err(Error::CopyFailed(error)) = &copied {
+            self.note_copy_failure(&from, error, self.shared.clock.now().since(started));
+            if optional.is_some() {
+                // The old data is untouched, and the member returns to it if no source works.
+                self.record(|r| *r = MemberRecord { promised: r.promised, ..before }).await?;
+            }
+        }
         let record = self.shared.lock().record.clone();
         let sight = self.see(&record).await;
         self.take_sight(sight);
         let system_id = copied?;
+        if from != duty.primary {
+            self.spent_sources.insert(from.clone(), self.shared.clock.now());
+        }
+        self.copy_failures = CopyFailures::default();
+        self.shared.set_alarms(&[AlarmCode::CopyFailing], Vec::new());
         let place = database.place().await.ok().map(|(place, _)| place);
         // Whatever it was made for, it is a copy made since the operator asked for one; or the
         // operator asked while it was made.

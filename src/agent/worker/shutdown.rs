@@ -20,6 +20,9 @@ use crate::session::Transport;
 /// ends it, and so does another specification.
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 
+/// Failed attempts to record that PostgreSQL has exited, after which a stopping agent exits anyway.
+const STOP_ATTEMPTS: u32 = 5;
+
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     pub(super) async fn prove_end(&mut self) -> Pause {
         if let Err(error) = self.bring_down().await {
@@ -131,7 +134,18 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 RT::sleep(FAREWELL).await;
                 return true;
             }
-            Process::Ending => self.prove_end().await,
+            Process::Ending => match self.bring_down().await {
+                Ok(()) => Pause::None,
+                // A read-only file system never takes the record. Exiting without it is as safe as a crash: the
+                // leader waits for the lease, and the next agent proves the end.
+                Err(Error::Machine(error))
+                    if self.failures >= STOP_ATTEMPTS && *self.tree.borrow() != Tree::Running =>
+                {
+                    warn!(member = %self.shared.member.name, %error, "PostgreSQL has exited; stopping without recording it");
+                    return true;
+                }
+                Err(error) => self.after(Err(error)),
+            },
             _ => self.retire().await,
         };
         false

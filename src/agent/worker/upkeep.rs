@@ -111,7 +111,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             .interruptible("looking after slots", QUICK, database.maintain(&upkeep_duty))
             .await
         {
-            Ok(Upkeep { problems, alarms, notices, settings, slots, restart }) => {
+            Ok(Upkeep { problems, alarms, notices, settings, slots, unlogged_tables, restart }) => {
                 self.running.upkeep_at = now.plus(UPKEEP_EVERY);
                 self.running.kept_as = Some(kept_as);
                 let text = (!problems.is_empty()).then(|| problems.join("; "));
@@ -122,6 +122,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 }
                 self.note_settings(settings);
                 self.shared.lock().life.slots = slots;
+                self.shared.lock().life.unlogged_tables = unlogged_tables;
                 if let Some(why) = restart.filter(|_| !primary && now >= self.restart_at) {
                     return self.restart_standby(why).await;
                 }

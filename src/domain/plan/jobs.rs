@@ -97,6 +97,14 @@ impl Pass<'_> {
             OperationKind::Reinitialise { .. } if leads => {
                 failed(format!("{member} became primary meanwhile"))
             }
+            OperationKind::Reinitialise { .. }
+                if report.abandoned_copy.as_ref().is_some_and(|copy| copy.operation == job.id) =>
+            {
+                // Until the member has recorded it, a restarted agent could still replace its data.
+                let copy =
+                    report.abandoned_copy.as_ref().filter(|_| report.copied_for >= job.id)?;
+                failed(format!("{member} keeps its old data: {}", copy.error))
+            }
             OperationKind::Reinitialise { .. } => match &report.condition {
                 Condition::Standby(view)
                     if report.copied_for >= job.id && view.counts && view.streaming.is_some() =>

@@ -41,7 +41,7 @@ async fn a_full_disk_is_survived() {
     assert!(room.free_bytes < room.needed_bytes && room.removed.is_empty(), "{room:?}");
     let free = disk.free();
     let error = b.db.clone_from(&duty, &spec(), Arc::new(|_, _| {})).await.unwrap_err();
-    assert!(matches!(&error, Error::Failed(why) if why.contains("No space left")), "{error}");
+    assert!(matches!(&error, Error::CopyFailed(why) if why.contains("No space left")), "{error}");
     assert_eq!(b.db.inspect().await.unwrap(), Data::Empty);
     assert!(!layout.new_dir().exists(), "nothing of it is left");
     assert!(disk.free() + (1 << 20) > free, "its room is free again: {} of {free}", disk.free());

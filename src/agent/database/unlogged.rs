@@ -1,0 +1,96 @@
+//! Lists the primary's unlogged tables, which are empty on the next primary.
+//!
+//! Each database needs its own connection, so one is scanned only after rows in it have changed.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use super::error::{self, Result};
+use super::{PgDatabase, lock};
+use crate::postgres::connect;
+use crate::postgres::sql::Session;
+
+/// Maximum number of names that are reported.
+const NAMES_MAX: usize = 10;
+/// Maximum number of databases that are scanned in one maintenance round.
+const SCANS_MAX: usize = 4;
+const SCAN_TIMEOUT: Duration = Duration::from_millis(500);
+/// A database is scanned this often even if its statistics do not change, as with `track_counts = off`.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(600);
+/// The interval between two scans of a database is at least this multiple of the last scan's duration.
+const COST_FACTOR: u32 = 100;
+
+const DATABASES: &str = "\
+SELECT datname, pg_stat_get_db_tuples_inserted(oid) + pg_stat_get_db_tuples_updated(oid)
+ + pg_stat_get_db_tuples_deleted(oid) AS changes
+FROM pg_database WHERE datallowconn AND NOT datistemplate AND datconnlimit <> -2";
+
+const TABLES: &str = "\
+SELECT format('%I.%s', current_database(), oid::regclass) AS name, count(*) OVER () AS total
+FROM pg_class WHERE relpersistence = 'u' AND relkind = 'r' ORDER BY 1";
+
+/// The last scan of each database.
+pub(super) type Scans = BTreeMap<String, Scan>;
+
+#[derive(Debug, Clone)]
+pub(super) struct Scan {
+    at: Instant,
+    took: Duration,
+    /// The database's count of changed rows before the scan; `None` if the scan failed.
+    changes: Option<i64>,
+    tables: Tables,
+}
+
+#[derive(Debug, Clone, Default)]
+struct Tables {
+    names: Vec<String>,
+    total: usize,
+}
+
+impl Scan {
+    fn is_stale(&self, changes: i64) -> bool {
+        let age = self.at.elapsed();
+        age >= REFRESH_INTERVAL || (self.changes != Some(changes) && age >= self.took * COST_FACTOR)
+    }
+}
+
+impl PgDatabase {
+    /// The first few unlogged tables, followed by "and N more" if there are others.
+    pub(super) async fn unlogged_tables(&self, session: &mut Session) -> Result<Vec<String>> {
+        let mut databases = BTreeMap::new();
+        for row in session.query(DATABASES).await.map_err(error::sql)? {
+            let changes: i64 = row.parse("changes").map_err(error::sql)?;
+            databases.insert(row.text("datname").map_err(error::sql)?.to_owned(), changes);
+        }
+        let mut scans = lock(&self.memory).life.unlogged.clone();
+        scans.retain(|name, _| databases.contains_key(name));
+        let mut stale: Vec<(String, i64)> = databases.into_iter().collect();
+        stale.retain(|(name, changes)| scans.get(name).is_none_or(|scan| scan.is_stale(*changes)));
+        stale.sort_by_key(|(name, _)| scans.get(name).map(|scan| scan.at));
+        for (name, changes) in stale.into_iter().take(SCANS_MAX) {
+            let at = Instant::now();
+            let found = scan(Session::new(self.target().within(&name), SCAN_TIMEOUT)).await.ok();
+            let changes = found.is_some().then_some(changes);
+            let tables = found.or_else(|| Some(scans.remove(&name)?.tables)).unwrap_or_default();
+            scans.insert(name, Scan { at, took: at.elapsed(), changes, tables });
+        }
+        let names = scans.values().flat_map(|scan| &scan.tables.names);
+        let mut names: Vec<String> = names.take(NAMES_MAX).cloned().collect();
+        let total: usize = scans.values().map(|scan| scan.tables.total).sum();
+        if total > names.len() {
+            names.push(format!("and {} more", total - names.len()));
+        }
+        lock(&self.memory).life.unlogged = scans;
+        Ok(names)
+    }
+}
+
+async fn scan(mut session: Session) -> std::result::Result<Tables, connect::Error> {
+    let mut tables = Tables::default();
+    for row in session.query(&format!("{TABLES} LIMIT {NAMES_MAX}")).await? {
+        // Names are printed on the operator's terminal.
+        tables.names.push(row.text("name")?.replace(char::is_control, "?"));
+        tables.total = row.parse("total")?;
+    }
+    Ok(tables)
+}

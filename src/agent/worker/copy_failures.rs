@@ -1,0 +1,119 @@
+//! Remembers failed `pg_basebackup` attempts, so that a source that keeps failing is not tried again right away.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::domain::types::{BootTime, Epoch, MemberName};
+
+const RETRY_BACKOFF_MIN: Duration = Duration::from_secs(10);
+const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(300);
+/// A source is also avoided after this many failures with differing errors.
+const ATTEMPTS_MAX: u32 = 4;
+
+/// The failures within one epoch and one `hactl reinit`.
+#[derive(Debug, Default)]
+pub(super) struct CopyFailures {
+    scope: (Epoch, Option<u64>),
+    sources: BTreeMap<MemberName, SourceFailures>,
+}
+
+#[derive(Debug, Default)]
+struct SourceFailures {
+    error: String,
+    attempts: u32,
+    /// Number of failures since the source was found to fail persistently, that one included.
+    repeats: u32,
+    failed_at: BootTime,
+    retry_at: BootTime,
+}
+
+impl CopyFailures {
+    /// Forgets all failures if the primary has changed or the operator has asked again.
+    pub(super) fn enter(&mut self, epoch: Epoch, operation: Option<u64>) {
+        if self.scope != (epoch, operation) {
+            *self = Self { scope: (epoch, operation), sources: BTreeMap::new() };
+        }
+    }
+
+    pub(super) fn record(
+        &mut self,
+        source: &MemberName,
+        error: &str,
+        took: Duration,
+        now: BootTime,
+    ) {
+        // Process IDs, LSNs and block numbers differ between attempts.
+        let words = |text: &str| text.replace(|c: char| c.is_ascii_digit(), "");
+        let failures = self.sources.entry(source.clone()).or_default();
+        failures.attempts += 1;
+        if words(&failures.error) == words(error) || failures.attempts >= ATTEMPTS_MAX {
+            let backoff = RETRY_BACKOFF_MIN.saturating_mul(1 << failures.repeats.min(8));
+            // The source spends at most a fifth of its time on copies that fail.
+            failures.retry_at =
+                now.plus(backoff.min(RETRY_BACKOFF_MAX).max(took.saturating_mul(4)));
+            failures.repeats += 1;
+        }
+        (failures.error, failures.failed_at) = (error.to_owned(), now);
+    }
+
+    /// Whether `source` has failed twice in the same way.
+    pub(super) fn is_persistent(&self, source: &MemberName) -> bool {
+        self.sources.get(source).is_some_and(|failures| failures.repeats > 0)
+    }
+
+    pub(super) fn is_backing_off(&self, source: &MemberName, now: BootTime) -> bool {
+        self.sources.get(source).is_some_and(|failures| now < failures.retry_at)
+    }
+
+    pub(super) fn since_last(&self, now: BootTime) -> Duration {
+        self.sources
+            .values()
+            .map(|failures| now.since(failures.failed_at))
+            .min()
+            .unwrap_or_default()
+    }
+
+    /// The error of each source that fails persistently; `None` if none does.
+    pub(super) fn summary(&self) -> Option<String> {
+        let persistent = self.sources.iter().filter(|(_, failures)| failures.repeats > 0);
+        let errors: Vec<_> = persistent
+            .map(|(source, failures)| format!("cannot copy from {source}: {}", failures.error))
+            .collect();
+        (!errors.is_empty()).then(|| errors.join("; "))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(seconds: u64) -> BootTime {
+        BootTime::default().plus(Duration::from_secs(seconds))
+    }
+
+    #[test]
+    fn the_second_equal_error_starts_a_growing_backoff() {
+        let (mut failures, a) = (CopyFailures::default(), MemberName::new("a").unwrap());
+        failures.record(&a, "bad block 1", Duration::ZERO, at(0));
+        assert!(!failures.is_backing_off(&a, at(0)) && failures.summary().is_none());
+        failures.record(&a, "bad block 27", Duration::ZERO, at(1));
+        assert_eq!(failures.summary().unwrap(), "cannot copy from a: bad block 27");
+        assert!(failures.is_backing_off(&a, at(10)) && !failures.is_backing_off(&a, at(11)));
+        failures.record(&a, "bad block 27", Duration::ZERO, at(11));
+        assert!(failures.is_backing_off(&a, at(30)) && !failures.is_backing_off(&a, at(31)));
+        failures.record(&a, "bad block 27", Duration::from_secs(1000), at(2000));
+        assert!(failures.is_backing_off(&a, at(5999)));
+        failures.enter(Epoch(0), Some(7));
+        assert!(!failures.is_persistent(&a));
+    }
+
+    #[test]
+    fn differing_errors_are_retried_a_few_times() {
+        let (mut failures, a) = (CopyFailures::default(), MemberName::new("a").unwrap());
+        for error in ["reset", "timeout", "reset", "timeout"] {
+            assert!(!failures.is_persistent(&a));
+            failures.record(&a, error, Duration::ZERO, at(0));
+        }
+        assert!(failures.is_persistent(&a));
+    }
+}
