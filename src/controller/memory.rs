@@ -239,6 +239,10 @@ impl Memory {
             let since = observed.map_or(leadership.ledger.elected(), |o| o.at);
             Presence {
                 position: observed.and_then(|o| position(&o.report)),
+                received: observed.and_then(|o| match &o.report.condition {
+                    Condition::Standby(view) => view.streaming.map(|_| view.flushed),
+                    _ => None,
+                }),
                 heard: observed.is_some(),
                 welcomes: observed.is_some_and(|o| welcomes(&o.report)),
                 preloaded: observed

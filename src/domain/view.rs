@@ -150,6 +150,9 @@ pub struct Snapshot {
 pub struct Presence {
     /// How far it has replayed or flushed, as last reported.
     pub position: Option<Lsn>,
+    /// How far a standby that streams has flushed, as last reported.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub received: Option<Lsn>,
     /// Whether it has reported since the leader's election.
     pub heard: bool,
     /// For how long it has not, in milliseconds; since the election where it never did.

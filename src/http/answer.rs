@@ -109,9 +109,9 @@ pub fn answer(asked: &Asked, port: &Port, sight: &Sight, tally: &Tally) -> Answe
     match check.passes(asked, sight, own) {
         Err(why) => Answer::text(400, why),
         Ok(passes) => {
-            let body = match foreign.is_none() && reads {
-                true => document::member(sight, own),
-                false => Value::Object(document::brief(sight, own)),
+            let body = match foreign {
+                None => document::member(sight, own),
+                Some(_) => document::masked_member(sight, own),
             };
             Answer::json(if passes { 200 } else { 503 }, &body)
         }
@@ -145,13 +145,17 @@ fn told(
         return Answer::text(status, why);
     }
     if path == "/patroni" {
-        let brief = || Value::Object(document::brief(sight, own));
-        return Answer::json(200, &if reads { document::member(sight, own) } else { brief() });
+        // Also when the API is closed: `/metrics` has these facts too.
+        return Answer::json(200, &document::member(sight, own));
     }
     if !reads {
-        let text = "the control API is closed, and so is this: use hactl with a key, or write open = true \
-                    under [http]";
+        let text =
+            "the control API is closed: use hactl with a token, or set open = true under [http]";
         return Answer::text(403, text);
+    }
+    // An empty list would read as a cluster without members or failovers.
+    if !sight.clusters.contains_key(&own.cluster) && super::words::following(own).is_none() {
+        return Answer::text(502, "no controller has sent the state of the cluster yet");
     }
     match path {
         "/cluster" => Answer::json(200, &document::cluster(sight, own, port.number)),
@@ -228,15 +232,30 @@ mod tests {
     }
 
     #[test]
-    fn a_closed_control_plane_says_little() {
+    fn with_a_closed_api_an_answer_is_complete_or_refused() {
         let mut sight = case(Case::Primary);
+        let paths = || PATHS.iter().flat_map(|(names, ..)| names.iter()).chain(DOCUMENTS);
+        let before: Vec<_> = paths().map(|path| ask("GET", path, &port("a"), &sight)).collect();
         sight.closed = true;
-        let said = ask("GET", "/primary", &port("a"), &sight);
-        assert!(said.status == 200 && !said.body.contains("replication"), "{said:?}");
-        assert_eq!(ask("GET", "/config", &port("a"), &sight).status, 403);
-        assert_eq!(ask("GET", "/patroni", &port("a"), &sight).status, 200);
         let open = Port { open: true, ..port("a") };
-        assert_eq!(ask("GET", "/config", &open, &sight).status, 200);
+        for (path, before) in paths().zip(before) {
+            let said = ask("GET", path, &port("a"), &sight);
+            if ["/cluster", "/history", "/config"].contains(path) {
+                assert!(said.status == 403 && said.body.contains("open = true"), "{said:?}");
+            } else {
+                assert_eq!(said, before, "{path}");
+            }
+            assert_eq!(ask("GET", path, &open, &sight), before, "{path}");
+        }
+    }
+
+    #[test]
+    fn an_unknown_cluster_is_not_shown_as_an_empty_one() {
+        let mut sight = case(Case::Primary);
+        sight.clusters.clear();
+        for path in ["/cluster", "/history", "/config"] {
+            assert_eq!(ask("GET", path, &port("a"), &sight).status, 502, "{path}");
+        }
     }
 
     #[test]
@@ -248,7 +267,8 @@ mod tests {
         };
         assert_eq!(by("/config", "evil.example").status, 421);
         let said = by("/primary", "evil.example");
-        assert!(said.status == 200 && !said.body.contains("replication"), "{said:?}");
+        assert!(said.status == 200 && !said.body.contains("10.0.0.2"), "{said:?}");
+        assert!(said.body.contains("timeline"), "{said:?}");
     }
 
     #[test]

@@ -7,6 +7,7 @@ use quorate_domain::event::EventKind;
 use quorate_domain::observation::{Condition, StandbyView};
 use quorate_domain::operation::Later;
 use quorate_domain::own::Own;
+use quorate_domain::specification::{NOT_SHOWN, shown_value, without_options};
 use quorate_domain::state::{ClusterState, OperationKind, SynchronousMode};
 use quorate_domain::types::{Lsn, MemberName, WallMillis};
 use serde_json::{Map, Value, json};
@@ -18,8 +19,23 @@ use super::words::{self, PATRONI, Role, State, streams};
 /// What PostgreSQL writes down where nobody told it where to end its recovery, which is always.
 const REASON: &str = "no recovery target specified";
 
-/// A member, without what is of use to who knows the cluster.
-pub(crate) fn brief(sight: &Sight, own: &Own) -> Map<String, Value> {
+/// A member for a caller that may be a foreign web page. Every field is there, because tools take a missing one for
+/// "all is well", but addresses and the values of settings are masked.
+pub(crate) fn masked_member(sight: &Sight, own: &Own) -> Value {
+    let mut out = member(sight, own);
+    let streams = out.get_mut("replication").and_then(Value::as_array_mut);
+    for stream in streams.into_iter().flatten() {
+        stream["client_addr"] = json!(NOT_SHOWN);
+    }
+    let reasons = out.get_mut("pending_restart_reason").and_then(Value::as_object_mut);
+    for reason in reasons.into_iter().flat_map(|reasons| reasons.values_mut()) {
+        *reason = json!({ "old_value": NOT_SHOWN, "new_value": NOT_SHOWN });
+    }
+    out
+}
+
+/// A member.
+pub(crate) fn member(sight: &Sight, own: &Own) -> Value {
     let mut out = Map::new();
     let mut put = |name: &str, value: Value| _ = out.insert(name.to_owned(), value);
     put("state", json!(State::of(own).word()));
@@ -31,13 +47,6 @@ pub(crate) fn brief(sight: &Sight, own: &Own) -> Map<String, Value> {
         "version": PATRONI, "scope": own.cluster.as_str(), "name": own.name.as_str(),
     });
     put("patroni", patroni);
-    out
-}
-
-/// A member.
-pub(crate) fn member(sight: &Sight, own: &Own) -> Value {
-    let mut out = brief(sight, own);
-    let mut put = |name: &str, value: Value| _ = out.insert(name.to_owned(), value);
     if own.answers {
         server(own, &mut put);
     }
@@ -79,7 +88,8 @@ pub(crate) fn member(sight: &Sight, own: &Own) -> Value {
     let pending = &own.report.settings.pending;
     if !pending.is_empty() {
         let change = |p: &quorate_domain::specification::PendingSetting| {
-            (p.name.clone(), json!({ "old_value": p.running, "new_value": p.wanted }))
+            let (old, new) = p.shown_values();
+            (p.name.clone(), json!({ "old_value": old, "new_value": new }))
         };
         put("pending_restart", json!(true));
         put("pending_restart_reason", Value::Object(pending.iter().map(change).collect()));
@@ -228,7 +238,7 @@ fn one_of(known: &Cluster, own: &Own, name: &MemberName, port: u16) -> Value {
         let (replayed, end) = (other.position, known.end());
         let received = match &own.report.condition {
             Condition::Standby(view) if *name == own.name => Some(view.flushed),
-            _ => None,
+            _ => other.received,
         };
         let lag = |at: Option<Lsn>| {
             end.zip(at).map_or(json!("unknown"), |(end, at)| json!(end.0.saturating_sub(at.0)))
@@ -266,7 +276,7 @@ pub(crate) fn history(sight: &Sight, own: &Own) -> Value {
     Value::Array(state.lineage.0.windows(2).map(line).collect())
 }
 
-/// What the cluster was asked to be. Nothing in it changes by itself.
+/// The cluster configuration without its secrets: this endpoint has no authentication.
 pub(crate) fn config(sight: &Sight, own: &Own) -> Option<Value> {
     let spec = &sight.clusters.get(&own.cluster)?.state.spec;
     let synchronous = match spec.synchronous {
@@ -274,6 +284,14 @@ pub(crate) fn config(sight: &Sight, own: &Own) -> Option<Value> {
         SynchronousMode::Priority => json!(true),
         SynchronousMode::Async => json!(false),
     };
+    let parameters = spec.parameters.iter();
+    let parameters: Map<String, Value> =
+        parameters.map(|(name, value)| (name.clone(), json!(shown_value(name, value)))).collect();
+    let masked_rule = |line: &String| match line.contains('=') {
+        true => format!("{} {NOT_SHOWN}", without_options(line)),
+        false => line.clone(),
+    };
+    let hba: Vec<String> = spec.hba.iter().map(masked_rule).collect();
     Some(json!({
         "ttl": spec.timing.ttl_ms.div_ceil(1000),
         "loop_wait": spec.timing.renew_ms.div_ceil(1000),
@@ -286,8 +304,8 @@ pub(crate) fn config(sight: &Sight, own: &Own) -> Option<Value> {
         "postgresql": {
             "use_pg_rewind": true,
             "use_slots": true,
-            "parameters": spec.parameters,
-            "pg_hba": spec.hba,
+            "parameters": parameters,
+            "pg_hba": hba,
             "pg_ident": spec.ident,
         },
     }))
@@ -360,5 +378,28 @@ mod tests {
         assert_eq!((&before["ttl"], &before["synchronous_mode"]), (&json!(3), &json!("quorum")));
         sight.wall = WallMillis(sight.wall.0 + 5000);
         assert_eq!(config(&sight, &sight.members[0]), Some(before));
+    }
+
+    #[test]
+    fn the_receive_lag_of_other_standbys_is_known() {
+        let sight = case(Case::Primary);
+        let said = cluster(&sight, &sight.members[0], 8008);
+        assert_eq!(said["members"][1]["receive_lag"], 0);
+        assert_eq!(said["members"][1]["replay_lag"], 5 << 20);
+    }
+
+    #[test]
+    fn a_configuration_has_no_secrets() {
+        let mut sight = case(Case::Primary);
+        let state = &mut sight.clusters.values_mut().next().unwrap().state;
+        let spec = &mut std::sync::Arc::make_mut(state).spec;
+        spec.hba = vec!["host all all all ldap ldapbindpasswd=hunter2".to_owned()];
+        for (name, value) in [("ai.api_key", "hunter2"), ("work_mem", "8MB")] {
+            spec.parameters.insert(name.to_owned(), value.to_owned());
+        }
+        let said = config(&sight, &sight.members[0]).unwrap();
+        let parameters = json!({ "ai.api_key": NOT_SHOWN, "work_mem": "8MB" });
+        assert_eq!(said["postgresql"]["parameters"], parameters);
+        assert_eq!(said["postgresql"]["pg_hba"], json!(["host all all all ldap (not shown)"]));
     }
 }

@@ -87,7 +87,11 @@ pub(crate) fn case(case: Case) -> Sight {
             ..Server::default()
         },
     };
-    let known = |lsn| Other { position: Some(Lsn(lsn)), silent: Some(Duration::from_millis(200)) };
+    let known = |lsn| Other {
+        position: Some(Lsn(lsn)),
+        received: Some(Lsn(END)),
+        silent: Some(Duration::from_millis(200)),
+    };
     let others = [("a", known(END)), ("b", known(END / 2)), ("c", Other::default())];
     let others = others.into_iter().map(|(name, other)| (m(name), other)).collect();
     let peer = |name: &str| Peer {

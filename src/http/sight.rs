@@ -65,6 +65,8 @@ pub struct Cluster {
 pub struct Other {
     /// How far a primary has written, or a standby that streams has replayed.
     pub position: Option<Lsn>,
+    /// How far a standby that streams has flushed.
+    pub received: Option<Lsn>,
     /// For how long it had not reported; `None` where it never did.
     pub silent: Option<Duration>,
 }

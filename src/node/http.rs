@@ -264,7 +264,7 @@ fn clusters(agent: &AgentView, now: BootTime) -> BTreeMap<ClusterName, Cluster> 
         let others = presence.map(|(member, known)| {
             let silent = since.saturating_add(Duration::from_millis(known.silent_ms));
             let silent = known.heard.then_some(silent);
-            (member.clone(), Other { position: known.position, silent })
+            (member.clone(), Other { position: known.position, received: known.received, silent })
         });
         (name.clone(), Cluster { state: state.clone(), others: others.collect() })
     };
