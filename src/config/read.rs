@@ -302,6 +302,13 @@ fn read_member(
         let mend = "write names and IP addresses of hosts, without ports";
         s.refuse("certificate_names", format!("{name:?}"), "is no host", mend);
     }
+    let is_reserved = |name: &&String| {
+        name.trim_end_matches('.').to_ascii_lowercase().ends_with(".quorate.internal")
+    };
+    if let Some(name) = names.iter().find(is_reserved) {
+        let problem = "is reserved: PostgreSQL could pose as a node with it";
+        s.refuse("certificate_names", format!("{name:?}"), problem, "remove it");
+    }
     let data_dir = s.required_path("data_dir", "\"/var/lib/quorate/main\"", base);
     let log_dir = s.path("log_dir", "\"/var/log/quorate/main\"", base);
     let bin_dir = s.path("bin_dir", "\"/usr/lib/postgresql/15/bin\"", base);

@@ -18,6 +18,7 @@ use rcgen::{
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{
     ResolvesClientCert, Resumption, WantsClientCert, verify_server_cert_signed_by_trust_anchor,
+    verify_server_name,
 };
 use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, ring, verify_tls13_signature};
 use rustls::pki_types::pem::PemObject as _;
@@ -165,6 +166,13 @@ impl Keys {
     pub fn certificate_for(&self, names: &[String]) -> Result<(String, String), Error> {
         let make = || -> Result<(String, String), Failure> {
             let authority = self.0.authorities.first().ok_or("there is no secret")?;
+            let is_reserved = |name: &&String| {
+                let name = name.trim_end_matches('.').to_ascii_lowercase();
+                name.ends_with(".quorate.internal")
+            };
+            if let Some(name) = names.iter().find(is_reserved) {
+                return Err(format!("{name} is reserved for the certificates of nodes").into());
+            }
             let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
             let common = names.first().map(String::as_str).unwrap_or_default();
             let mut own = named(common, names)?;
@@ -410,7 +418,13 @@ impl ServerCertVerifier for OurNodes {
             Err(_) if self.has_other_secret(end_entity) => {
                 Err(CertificateError::BadSignature.into())
             }
-            verified => verified.map(|()| ServerCertVerified::assertion()),
+            Err(error) => Err(error),
+            Ok(()) => {
+                // The same authority signs the certificates of PostgreSQL and the proxy, whose keys other users can read.
+                let name = ServerName::try_from(ANY_NODE)
+                    .map_err(|_| CertificateError::NotValidForName)?;
+                verify_server_name(&shown, &name).map(|()| ServerCertVerified::assertion())
+            }
         }
     }
 
@@ -479,5 +493,51 @@ mod tests {
         // While the secret changes, clients know either authority.
         verify_strictly(&keys(&[NEW, OLD]), &keys(&[OLD]).authority());
         verify_strictly(&keys(&[NEW, OLD]), &keys(&[NEW]).authority());
+    }
+
+    /// Runs a handshake in memory.
+    fn handshake(
+        client: Arc<ClientConfig>,
+        server: Arc<ServerConfig>,
+    ) -> Result<(), rustls::Error> {
+        let name = ServerName::try_from(ANY_NODE).unwrap();
+        let mut client = rustls::ClientConnection::new(client, name)?;
+        let mut server = rustls::ServerConnection::new(server)?;
+        while client.is_handshaking() {
+            let mut bytes = Vec::new();
+            client.write_tls(&mut bytes).unwrap();
+            server.read_tls(&mut bytes.as_slice()).unwrap();
+            server.process_new_packets()?;
+            bytes.clear();
+            while server.wants_write() {
+                server.write_tls(&mut bytes).unwrap();
+            }
+            assert!(!bytes.is_empty());
+            let mut unread = bytes.as_slice();
+            while !unread.is_empty() {
+                client.read_tls(&mut unread).unwrap();
+                client.process_new_packets()?;
+            }
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn the_certificate_of_postgresql_does_not_pass_for_a_node() {
+        let keys = Keys::new("plane", "n1", &[OLD], None).unwrap();
+        let (chain, key) = keys.certificate_for(&["db.example.org".to_owned()]).unwrap();
+        let chain = vec![CertificateDer::from_pem_slice(chain.as_bytes()).unwrap()];
+        let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).unwrap();
+        let postgres = ServerConfig::builder_with_provider(Arc::new(provider()));
+        let postgres = postgres.with_protocol_versions(&[&TLS13]).unwrap().with_no_client_auth();
+        let postgres = Arc::new(postgres.with_single_cert(chain, key).unwrap());
+        for client in [keys.client(), client_of(&keys.authority()).unwrap()] {
+            handshake(client.clone(), keys.server()).unwrap();
+            let refused = handshake(client, postgres.clone()).unwrap_err();
+            assert!(stranger(&refused).is_some(), "{refused}");
+        }
+        for name in [ANY_NODE, "NODE.quorate.internal.", "*.quorate.internal", &host_of("n1")] {
+            assert!(keys.certificate_for(&[name.to_owned()]).is_err(), "{name}");
+        }
     }
 }

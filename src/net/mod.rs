@@ -24,6 +24,7 @@
 #![allow(clippy::disallowed_methods)]
 
 mod accept;
+mod browser;
 mod calls;
 mod certificate;
 mod connection;

@@ -156,6 +156,9 @@ impl Service<Call> for Door {
     }
 
     fn call(&mut self, call: Call) -> Self::Future {
+        if let Some(refusal) = super::browser::refusal(call.headers()) {
+            return Either::Left(ready(Ok(refusal)));
+        }
         let peer = call.extensions().get::<Peer>();
         match self.identity.admits(call.uri().path(), call.headers(), peer) {
             Ok(()) => Either::Right(self.services.call(call)),
