@@ -45,7 +45,12 @@ impl Operations {
     pub(super) async fn access(&self) -> Result<v1::GetAccessResponse, Error> {
         let state = self.confirmed().await?;
         let secret_waits_for = self.source.new_secret_waits_for();
+        let now = self.source.wall();
+        let invited = state.access.invitations.iter();
+        let invited =
+            invited.filter(|(_, invitation)| invitation.used.is_none() && now < invitation.until);
         Ok(v1::GetAccessResponse {
+            invited_nodes: invited.map(|(node, _)| node.to_string()).collect(),
             secret_changes: secret_waits_for.is_some(),
             secret_waits_for: secret_waits_for.unwrap_or_default(),
             ..convert::access(&state.access, self.source.plain_nodes())

@@ -96,6 +96,9 @@ pub enum Denied {
     /// What he asks for is a secret, and everybody on the way could read it.
     #[error("a node gets the secret only over an encrypted connection")]
     Plain,
+    /// An API token was sent, or would be returned, in clear text.
+    #[error("API tokens are accepted and issued only over TLS, the local socket or loopback")]
+    PlainToken,
     /// The node that the call is meant for is none of this control plane.
     #[error("{address:?} is not the address of a controller that this node knows")]
     Target {
@@ -113,6 +116,7 @@ impl Denied {
             Self::Over { .. } => rule!("access.key-ended"),
             Self::Role { .. } => rule!("access.role"),
             Self::Plain => rule!("access.encrypted"),
+            Self::PlainToken => rule!("access.token-encrypted"),
             Self::Target { .. } => rule!("access.target"),
         }
     }
@@ -247,6 +251,22 @@ fn known(
     Ok(Known { caller, role: Role::Admin })
 }
 
+/// Refuses a call that carries an API token across the network in clear text, in either direction.
+fn check_token_privacy(
+    method: &str,
+    headers: &http::HeaderMap,
+    peer: Option<&Peer>,
+) -> Result<(), Denied> {
+    let is_exposed = peer.is_some_and(|peer| {
+        let is_local = peer.address.is_some_and(|from| from.ip().to_canonical().is_loopback());
+        peer.way == Way::Plain && !is_local
+    });
+    match is_exposed && (method == "AddKey" || headers.contains_key(KEY)) {
+        true => Err(Denied::PlainToken),
+        false => Ok(()),
+    }
+}
+
 /// Stands before the service `S`.
 #[derive(Clone)]
 pub(super) struct Gate<S> {
@@ -267,6 +287,7 @@ impl<S> Gate<S> {
         if method == JOIN {
             return invited(peer).map(|known| (known, None));
         }
+        check_token_privacy(method, headers, peer)?;
         let known = known(headers, peer, &view, now)?;
         let (wanted, what) = needed(method).unwrap_or((Role::Admin, "this"));
         if known.role < wanted {
@@ -393,5 +414,19 @@ mod tests {
         assert_eq!(who(&[(CALLER, said)], tls, NOW), Err(Denied::Closed));
         let eve = ("eve on n2".to_owned(), Role::Admin);
         assert_eq!(who(&[(CALLER, said)], Way::Encrypted { node: Some(7) }, NOW), Ok(eve));
+    }
+
+    #[test]
+    fn tokens_do_not_cross_the_network_in_clear_text() {
+        let address = Some(SocketAddr::from(([127, 0, 0, 1], 4000)));
+        let (token, none) = (headers(&[(KEY, "Bearer x")]), headers(&[]));
+        for (method, headers) in [("GetStatus", &token), ("AddKey", &none)] {
+            let check = |peer: Peer| check_token_privacy(method, headers, Some(&peer));
+            assert_eq!(check(peer(Way::Plain)), Err(Denied::PlainToken));
+            assert_eq!(check(peer(Way::Encrypted { node: None })), Ok(()));
+            assert_eq!(check(Peer { address, way: Way::Plain }), Ok(()));
+            assert_eq!(check(Peer { address: None, way: Way::Socket { user: 0 } }), Ok(()));
+        }
+        assert_eq!(check_token_privacy("GetStatus", &none, Some(&peer(Way::Plain))), Ok(()));
     }
 }

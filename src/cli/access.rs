@@ -98,13 +98,9 @@ pub(super) async fn run(mut context: Context, args: &AccessArgs) -> Result<(), F
         Verb::Close => {
             set(&mut context, Some(true), v1::Encryption::Unspecified).await?;
             output::note("the API answers only callers with a key, and hactl on a node")?;
-            // Whoever reached it before may have made one.
-            let keys = access(&mut context).await?.keys;
-            let names: Vec<&str> = keys.iter().map(|key| key.name.as_str()).collect();
-            match names.is_empty() {
-                true => Ok(()),
-                false => output::note(&format!("keys that open it: {}", names.join(", "))),
-            }
+            let access = access(&mut context).await?;
+            let nodes = context.client.list_nodes().await?.nodes;
+            output::note(&after_closing(&access, &nodes))
         }
         Verb::Open => {
             set(&mut context, Some(false), v1::Encryption::Unspecified).await?;
@@ -127,6 +123,25 @@ pub(super) async fn run(mut context: Context, args: &AccessArgs) -> Result<(), F
             output::note(note)
         }
     }
+}
+
+/// Lists everybody who keeps access: while the API was open, anybody could add a token or a node.
+fn after_closing(access: &v1::GetAccessResponse, nodes: &[v1::Node]) -> String {
+    let list = |names: Vec<String>| match names.is_empty() {
+        true => "none".to_owned(),
+        false => names.join(", "),
+    };
+    let token =
+        |key: &v1::AccessKey| format!("{} ({})", key.name, text::of::<v1::AccessRole>(key.role));
+    format!(
+        "These keep their access. Check that you know them all:\n  \
+         API tokens: {}\n  nodes: {}\n  unused join files: {}\n\
+         The HTTP endpoints /cluster, /history and /config now answer 403. If monitoring such as \
+         check_patroni reads them, set open = true under [http] on each node and restart hanode.",
+        list(access.keys.iter().map(token).collect()),
+        list(nodes.iter().map(|node| node.name.clone()).collect()),
+        list(access.invited_nodes.clone()),
+    )
 }
 
 async fn access(context: &mut Context) -> Result<v1::GetAccessResponse, Failure> {
@@ -194,6 +209,9 @@ fn table(access: &v1::GetAccessResponse, screen: Screen) -> String {
             false => format!("it is not yet on {}", access.secret_waits_for.join(", ")),
         };
         out.push_str(&format!("The secret of the nodes is being changed: {waits}.\n"));
+    }
+    if !access.invited_nodes.is_empty() {
+        out.push_str(&format!("Unused join files: {}\n", access.invited_nodes.join(", ")));
     }
     if !access.plain.is_empty() {
         out.push_str(&format!("In clear text lately: {}\n", access.plain.join(", ")));

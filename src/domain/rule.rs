@@ -85,6 +85,8 @@ rules! {
     "access.role" => Denied "ask somebody whose role allows it";
     "access.target" => Invalid "check the endpoints";
     "access.encrypted" => Refused "run the `hanode join` of this version";
+    "access.token-encrypted" => Refused "connect with TLS, or run hactl as root on a node; replace a \
+        token that was sent in clear text";
     "access.all-nodes-new" => Refused "install this version on all nodes first";
     "access.nodes-encrypt" => Refused "upgrade them, or find out what breaks TLS on the way; they \
         are forgotten ten minutes after their last plain connection";

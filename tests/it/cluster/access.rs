@@ -52,7 +52,11 @@ async fn only_those_who_may_change_a_closed_control_plane() {
     let viewer = key(&cluster, "vera", "viewer").await;
     let operator = key(&cluster, "otto", "operator").await;
     let admin = key(&cluster, "anna", "admin").await;
-    must(&on(&cluster, &cluster.nodes[1], &["access", "close"]).await);
+    let closed = on(&cluster, &cluster.nodes[1], &["access", "close"]).await;
+    must(&closed);
+    for told in ["anna (admin), otto (operator), vera (viewer)", "n1, n2, n3", "open = true"] {
+        assert!(closed.stderr.contains(told), "{told}: {closed:?}");
+    }
 
     // Everybody on every node, whoever leads.
     for node in &cluster.nodes {
