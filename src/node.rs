@@ -75,7 +75,7 @@ use crate::resolver;
 use crate::runtime::BootRuntime;
 use crate::service_manager::{Kept, ServiceManager};
 use crate::session;
-use crate::telemetry::Journal;
+use crate::telemetry::{Journal, JournalFile};
 
 use alarms::NodeAlarms;
 use logs::Logs;
@@ -269,6 +269,8 @@ pub async fn run(config: Config, journal: Journal) -> Result<(), Error> {
     // Never let go before the process ends: tasks go on for a moment after this function, and answer
     // other agents. The next daemon counts on it that no promise is given after its own start.
     std::mem::forget(rescue::lock(&config.node.data_dir)?);
+    let _journal_file = JournalFile::open(config.node.run_dir.join("recent.log"), &journal)
+        .inspect_err(|error| warn!(%error, "hactl logs will not show this run after a restart"));
     let clock = Arc::new(BootClock);
     let (shutdown, shutting_down) = watch::channel(false);
     let (stop, stopping) = crate::watch::channel(false);

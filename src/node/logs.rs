@@ -99,10 +99,8 @@ impl LogReader for Reader {
             let too_many = part.lines.len().saturating_sub(self.of.lines);
             let cut = part.lines.drain(..too_many).any(|line| line.member.is_empty());
             if from_first && !cut {
-                part.notes.push(
-                    "older lines of hanode are where its standard error goes: `journalctl -u quorate`"
-                        .to_owned(),
-                );
+                part.notes
+                    .push("for older entries of hanode see `journalctl -u quorate`".to_owned());
             }
         }
         part

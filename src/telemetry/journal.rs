@@ -1,5 +1,5 @@
 //! The last lines that this process has logged, in memory: no disk can hold them up, and nothing has to
-//! be known of where standard error goes. They end with the process.
+//! be known of where standard error goes. `journal_file` keeps them across a restart.
 
 // A line has the time at which it was written. Nothing is decided by it.
 #![allow(clippy::disallowed_methods)]
@@ -12,7 +12,7 @@ use std::time::SystemTime;
 use tracing_subscriber::fmt::MakeWriter;
 
 /// Most bytes that are kept: days of a quiet node.
-const BYTES_MAX: usize = 2 * 1024 * 1024;
+pub(super) const BYTES_MAX: usize = 2 * 1024 * 1024;
 /// What a line takes beside its text.
 const LINE_BYTES: usize = 40;
 
@@ -26,6 +26,8 @@ struct Kept {
     bytes: usize,
     /// How many lines there were.
     count: u64,
+    /// The thread to wake for each new line.
+    writer: Option<std::thread::Thread>,
 }
 
 /// A line of the log.
@@ -67,7 +69,26 @@ impl Journal {
         Part { lines, next: kept.count, from_first }
     }
 
-    fn keep(&self, text: &str, at_ms: u64) {
+    /// Puts the lines of an earlier run before those of this one. It renumbers all lines.
+    pub(super) fn prepend(&self, earlier: Vec<Line>) {
+        let mut kept = self.lock();
+        for line in earlier.into_iter().rev() {
+            let bytes = kept.bytes + line.text.len() + LINE_BYTES;
+            if bytes > BYTES_MAX {
+                break;
+            }
+            kept.bytes = bytes;
+            kept.count += 1;
+            kept.lines.push_front(line);
+        }
+    }
+
+    /// Wakes `writer` whenever a line is added.
+    pub(super) fn notify(&self, writer: std::thread::Thread) {
+        self.lock().writer = Some(writer);
+    }
+
+    pub(super) fn keep(&self, text: &str, at_ms: u64) {
         let mut kept = self.lock();
         for line in text.lines() {
             kept.bytes += line.len() + LINE_BYTES;
@@ -78,6 +99,9 @@ impl Journal {
             && let Some(oldest) = kept.lines.pop_front()
         {
             kept.bytes -= oldest.text.len() + LINE_BYTES;
+        }
+        if let Some(writer) = &kept.writer {
+            writer.unpark();
         }
     }
 }

@@ -5,6 +5,7 @@
 //! configuration for the format, and the domain for what a trace is made of.
 
 mod journal;
+mod journal_file;
 #[cfg(any(test, feature = "otel"))]
 mod traces;
 
@@ -12,6 +13,7 @@ use tracing_subscriber::EnvFilter;
 
 use crate::config::LogFormat;
 pub use journal::{Journal, Line, Part};
+pub use journal_file::JournalFile;
 #[cfg(feature = "otel")]
 pub use traces::{Collector, trace};
 

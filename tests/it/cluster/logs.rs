@@ -74,6 +74,9 @@ async fn logs_are_read_from_anywhere() {
     let once = shown.iter().filter(|line| line.contains("LOG:  while it is followed")).count();
     assert_eq!(once, 1, "{shown:#?}");
 
+    let own = cluster.hactl(&["logs", &primary.member, "--only", "hanode", "-n", "5000"]).await;
+    assert_eq!(own.stdout.matches("hanode is running").count(), 2, "both runs: {own:?}");
+
     let key = cluster.key("vera", "viewer").await;
     conn.must("CREATE ROLE app PASSWORD 'of-the-app'").await;
     conn.must("DO $$BEGIN PERFORM 'what a user has typed'; END$$").await;
