@@ -153,7 +153,8 @@ groups:
 
       - alert: QuorateAlarm
         # Everything that `hactl status` shows as an alarm, by its code.
-        expr: quorate_alarm > 0
+        # A pending restart has its own rule, which waits longer.
+        expr: quorate_alarm{code!="pending-restart"} > 0
         for: 2m
         labels: { severity: warning }
         annotations:

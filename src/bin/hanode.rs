@@ -125,7 +125,11 @@ fn main() -> ExitCode {
             let places = (config, secret_file, data_dir);
             match join(&file, places, listen, with) {
                 Ok(written) if no_start => {
-                    println!("{}: written; `hanode run` starts the node", written.display());
+                    let file = written.display();
+                    println!(
+                        "{file}: written. Start the node with `systemctl enable --now quorate quorate-members`, or \
+                         without the package with `hanode run --config {file}`"
+                    );
                     ExitCode::SUCCESS
                 }
                 Ok(written) => run(written),

@@ -408,6 +408,9 @@ mod tests {
             ("block_size", "8192", "remove it"),
             ("cluster_name", "x", "remove it"),
             ("random_page_cost", "nan", "for example"),
+            ("postgresql.use_pg_rewind", "true", "always used"),
+            ("postgresql.parameters.work_mem", "8MB", "set work_mem without the prefix"),
+            ("synchronous_node_count", "2", "set write_quorum"),
         ] {
             let found = c.check(name, value).unwrap_err();
             assert!(found.mend.contains(part), "{name} = {value}: {found:?}");

@@ -189,6 +189,12 @@ fn what_must_not_last() {
     assert!(case.silent("cluster.sync-change"));
     case.state.history.back_mut().unwrap().at = WallMillis(WALL.0 - 90_000);
     assert!(case.one("cluster.sync-change").what.contains("for 90 s, the oldest is ANY 1"));
+    // A failover that has just begun does not inherit the age of an earlier change.
+    let granted = case.state.history.iter().find(|e| matches!(e.kind, EventKind::Granted { .. }));
+    let mut granted = granted.unwrap().clone();
+    granted.at = WALL;
+    case.state.history.push_back(granted);
+    assert!(case.silent("cluster.sync-change"));
 
     let mut bench = Bench::active("a b c", 1);
     let mut spec = bench.state().spec.clone();

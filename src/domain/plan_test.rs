@@ -427,3 +427,27 @@ fn synchronous_standbys_come_at_once_and_go_after_a_while() {
         other => panic!("{other:?}"),
     }
 }
+
+#[test]
+fn an_alarm_outlasts_a_restart_of_the_daemon() {
+    use super::alarm::{Alarm, AlarmCode};
+    let mut bench = Bench::active("a b c", 1);
+    let mut leader = Leader::new();
+    leader.renewed(2);
+    leader.hears("a", primary("a", 2, "b c", Some(&bench.state().syncs)));
+    leader.hears("c", standby("c", 2, 500));
+    let report = |revision: u64, alarms: &[Alarm]| {
+        let mut report = standby("b", 2, 500);
+        (report.settings.revision, report.alarms) = (revision, alarms.to_vec());
+        report
+    };
+    let notes_health = |change: &Option<Change>| matches!(change, Some(Change::NoteHealth { .. }));
+    leader.hears("b", report(1, &[Alarm::new(AlarmCode::PendingRestart, "settings wait")]));
+    let raised = leader.plan(&bench).proposal;
+    assert!(notes_health(&raised), "{raised:?}");
+    bench.ok(raised.unwrap());
+    leader.hears("b", report(0, &[]));
+    assert!(!notes_health(&leader.plan(&bench).proposal), "PostgreSQL is not examined yet");
+    leader.hears("b", report(1, &[]));
+    assert!(notes_health(&leader.plan(&bench).proposal));
+}

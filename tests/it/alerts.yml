@@ -66,3 +66,16 @@ tests:
         # Each of the rules, once.
         expr: 'count(count by (alertname) (ALERTS{alertstate="firing"}))'
         exp_samples: [{ value: 21 }]
+
+  - name: a pending restart is reported once, by its own rule
+    interval: 1m
+    input_series:
+      - { series: 'patroni_pending_restart{scope="main", name="a"}', values: '1x60' }
+      - { series: 'quorate_alarm{cluster="main", member="a", code="pending-restart"}', values: '1x60' }
+    promql_expr_test:
+      - eval_time: 20m
+        expr: 'count(ALERTS{alertstate="firing", alertname=~"QuorateAlarm|QuorateRestartPending"})'
+        exp_samples: []
+      - eval_time: 40m
+        expr: 'count(ALERTS{alertstate="firing", alertname=~"QuorateAlarm|QuorateRestartPending"})'
+        exp_samples: [{ value: 1 }]

@@ -17,7 +17,10 @@ fn long(p: &Patient<'_>, since: WallMillis) -> Option<u64> {
 /// While two configurations are in force a commit waits for both.
 pub(super) fn syncs(p: &Patient<'_>, found: &mut Vec<Diagnosis>) {
     let [oldest, _, ..] = p.state.syncs.as_slice() else { return };
-    let changing = |kind: &EventKind| matches!(kind, EventKind::SyncChanging { .. });
+    // A failover adds a configuration too.
+    let changing = |kind: &EventKind| {
+        matches!(kind, EventKind::SyncChanging { .. } | EventKind::Granted { .. })
+    };
     let begun = p.state.history.iter().rev().find(|e| changing(&e.kind)).map(|e| e.at);
     let Some(seconds) = begun.and_then(|at| long(p, at)) else { return };
     found.push(Diagnosis::problem(

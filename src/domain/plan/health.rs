@@ -39,6 +39,15 @@ impl Pass<'_> {
             let report = &observed.report;
             let mut alarms: Vec<Alarm> = report.alarms.iter().map(Alarm::bounded).collect();
             alarms.extend(self.present().commits_wait(member, patience));
+            // A restarted daemon has not examined PostgreSQL until it knows the revision. Unknown is not cleared.
+            if report.settings.revision == 0 {
+                let is_primary = self.state.active_primary() == Some(member);
+                let is_unknown = |alarm: &&Alarm| {
+                    needs_examination(alarm.code, is_primary)
+                        && report.alarms.iter().all(|reported| reported.code != alarm.code)
+                };
+                alarms.extend(held(member).iter().filter(is_unknown).cloned());
+            }
             alarms.truncate(ALARMS_MAX);
             let keys = |list: &[Alarm]| -> BTreeSet<(AlarmCode, String)> {
                 list.iter().map(|a| (a.code, a.subject.clone())).collect()
@@ -59,5 +68,21 @@ impl Pass<'_> {
             });
         }
         None
+    }
+}
+
+/// Whether an agent finds this alarm only when it examines its running PostgreSQL.
+fn needs_examination(code: AlarmCode, is_primary: bool) -> bool {
+    match code {
+        AlarmCode::PendingRestart
+        | AlarmCode::ParametersRefused
+        | AlarmCode::SettingsChanged
+        | AlarmCode::NextStart => true,
+        AlarmCode::WeakenedCommits
+        | AlarmCode::LogicalSlots
+        | AlarmCode::SlotHoldsWal
+        | AlarmCode::ArchiveFailing
+        | AlarmCode::ObjectsMissing => is_primary,
+        _ => false,
     }
 }
