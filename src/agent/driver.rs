@@ -4,7 +4,7 @@
 //! method ends within a bound of its own, or when its future is dropped; none decides who may be
 //! primary.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
@@ -174,6 +174,8 @@ pub struct Position {
     pub lsn: Lsn,
     /// Where each epoch begins.
     pub lineage: Lineage,
+    /// The evidence, if complete records that cannot be replayed follow `lsn`.
+    pub unreadable: Option<String>,
 }
 
 /// What PostgreSQL says of itself.
@@ -565,6 +567,9 @@ pub trait Database: Send + Sync + 'static {
     /// Finds out where the hosts of these `host:port` are, for the time when nobody can tell. Waits for
     /// nothing.
     fn learn_addresses(&self, _others: &[String]) {}
+
+    /// Names the members whose walsenders serve another server. A primary terminates those walsenders.
+    fn set_impersonated(&self, _members: BTreeSet<MemberName>) {}
 
     /// Does what makes an ordered stop of the primary short, beside everything else. Returns what is
     /// still waited for, after a moment; `None` once it can be stopped. To be asked again until then.

@@ -6,6 +6,8 @@ use crate::domain::alarm::NoticeCode;
 use crate::domain::lease::HolderLease;
 use crate::domain::lineage::Lineage;
 use crate::domain::observation::{AbandonedCopy, ClientSlot, Fencing, Reloaded, Restored, Service};
+use crate::domain::observation::{ClientSlot, Fencing, Reloaded, Restored, Service};
+use crate::domain::place::Reached;
 use crate::domain::specification::SettingsReport;
 use crate::domain::types::{BootTime, Epoch, GuardId, Lsn};
 
@@ -53,6 +55,8 @@ pub(super) struct Symptoms {
     pub consistent: bool,
     pub rewind_failed: bool,
     pub source_lacks_wal: bool,
+    /// The newest position that it was seen to have flushed. The record has it only once a minute.
+    pub flushed: Option<Reached>,
     /// How often in a row it was found to have turned to a timeline that is not agreed.
     pub astray: u32,
     /// How often in a row PostgreSQL ended before it was ready, and when it first did.

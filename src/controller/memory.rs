@@ -244,6 +244,8 @@ impl Memory {
                     _ => None,
                 }),
                 heard: observed.is_some(),
+                flushed: observations.and_then(|o| o.flushed.of(name)),
+                impersonated: observations.is_some_and(|o| o.impostors.impersonates(name)),
                 welcomes: observed.is_some_and(|o| welcomes(&o.report)),
                 preloaded: observed
                     .map(|o| o.report.settings.preloaded.clone())

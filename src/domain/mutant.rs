@@ -158,6 +158,14 @@ pub enum Mutant {
     FollowedEpochCounts,
     /// The member's record is not synced before it is acted on.
     RecordNotSynced,
+
+    // ---- two witnesses of one fact ----
+    /// A member counts although it cannot replay all WAL that it has flushed.
+    UnreadableWalCounts,
+    /// A member counts although its WAL ends before an LSN that it was known to have flushed.
+    RegressedCounts,
+    /// A server that streams under a member's name and slot is always taken for the member.
+    CloneCounts,
 }
 
 /// Whether this build can leave rules out.

@@ -11,6 +11,8 @@ use super::alarm::{Alarm, Notice};
 use super::archive::Archived;
 use super::backup::Coverage;
 use super::catch_up::CatchUp;
+use super::flushed::FlushMarks;
+use super::impostor::Impostors;
 use super::level::Level;
 use super::lineage::Lineage;
 use super::mutant::{self, Mutant};
@@ -429,6 +431,10 @@ pub struct Observations {
     pub begun: Option<BootTime>,
     /// What the primary of the current epoch sees its standbys confirm, over time.
     pub confirming: BTreeMap<MemberName, Confirming>,
+    /// The highest LSN that each member is known to have flushed.
+    pub flushed: FlushMarks,
+    /// The members in whose name another server acknowledges WAL.
+    pub impostors: Impostors,
     /// The features that may be used: what older versions do not know is proposed only from their
     /// level on.
     pub level: Level,
@@ -474,6 +480,7 @@ impl Observations {
                 }
             }
             self.note_confirmed(view, now);
+            self.impostors.note_primary(view, &self.members, now);
             if matches!(view.progress, Progress::Promoted { .. }) {
                 let end = (view.epoch, view.flushed);
                 self.primary_told = self.primary_told.max(Some(end));
@@ -490,6 +497,8 @@ impl Observations {
         if let Condition::Standby(StandbyView { primary_end: Some(end), .. }) = &report.condition {
             self.note_primary_end(*end);
         }
+        self.flushed.note_report(&member, &report.condition);
+        self.impostors.note_member(&member, &report.condition);
         self.members.insert(member, Observed { at: now, report: Arc::new(report) });
     }
 
@@ -518,10 +527,12 @@ impl Observations {
     pub fn note_state(&mut self, state: &ClusterState, now: BootTime) {
         self.sync_lag_bytes_max = state.spec.sync_lag_bytes_max;
         self.begun = self.begun.or(Some(now));
+        self.flushed.note_state(state, self.level);
         if self.epoch_seen.is_none_or(|(seen, _)| seen != state.epoch) {
             self.epoch_seen = Some((state.epoch, now));
             self.last_streaming.clear();
             self.confirming.clear();
+            self.impostors = Impostors::default();
         }
         let closed = state.tenure.as_ref().filter(|t| t.closed.is_some());
         match closed {

@@ -24,6 +24,7 @@ mod successors;
 mod sync;
 mod verify;
 mod version;
+mod witnesses;
 
 use std::ops::ControlFlow;
 use std::time::Duration;
@@ -151,6 +152,7 @@ impl<'a> Pass<'a> {
     /// What members say that is wrong.
     fn member_findings(&self) -> Vec<Finding> {
         let mut findings: Vec<Finding> = self.outdated().collect();
+        findings.extend(self.disagreements());
         for member in self.state.members.keys() {
             match self.fresh(member) {
                 None => findings.push(Finding::MemberSilent { member: member.clone() }),

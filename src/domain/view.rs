@@ -145,7 +145,7 @@ pub struct Snapshot {
     pub access: Arc<Access>,
 }
 
-/// What a leader knows of a member: nothing is decided by it but what is kept for it.
+/// What a leader knows of a member. It never makes a member count or lead.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Presence {
     /// How far it has replayed or flushed, as last reported.
@@ -166,4 +166,10 @@ pub struct Presence {
     /// Whether it could be the next primary, as last reported, and lets new sessions in.
     #[serde(default)]
     pub welcomes: bool,
+    /// The highest position that it is known to have flushed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub flushed: Option<super::place::Reached>,
+    /// Whether another server acknowledges WAL in its name.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub impersonated: bool,
 }

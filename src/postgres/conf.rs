@@ -22,6 +22,9 @@ pub const HEADER: &str = "# Written by quorate. Changes made here are overwritte
 /// File of the settings that the cluster owns.
 pub const OWN_SETTINGS: &str = "quorate.conf";
 
+/// File of a standby's replication identity: see [`super::replication_conf`].
+pub const REPLICATION_FILE: &str = "quorate.replication.conf";
+
 /// File of the settings that had to be raised for a start ([`super::start::raise_to_floor`]).
 pub const FLOOR_FILE: &str = "quorate.floor.conf";
 
@@ -470,7 +473,6 @@ pub fn render(settings: &Settings) -> Result<String, Error> {
         all.insert("log_min_messages", "warning".into());
     }
     let mut retry_ms = FOLLOWING_RETRY_MS;
-    let mut follow = (String::new(), String::new());
     let mut read_only = true;
     match &settings.role {
         Role::Sealed { .. } | Role::Rested { .. } => {
@@ -481,7 +483,7 @@ pub fn render(settings: &Settings) -> Result<String, Error> {
             all.insert("max_standby_streaming_delay", "0".into());
             all.insert("max_standby_archive_delay", "0".into());
         }
-        Role::Standby { slot, eager, roomy, delay_ms, .. } => {
+        Role::Standby { eager, roomy, delay_ms, .. } => {
             if *eager {
                 retry_ms = SEALED_RETRY_MS;
                 if *roomy {
@@ -494,7 +496,6 @@ pub fn render(settings: &Settings) -> Result<String, Error> {
             if *delay_ms > 0 {
                 all.insert("recovery_min_apply_delay", format!("{delay_ms}ms"));
             }
-            follow = (primary_conninfo(settings), slot.clone());
         }
         // A standby would be read-only anyhow. This is for one that was promoted by hand.
         Role::Primary { read_only: wanted, .. } => read_only = *wanted,
@@ -503,12 +504,25 @@ pub fn render(settings: &Settings) -> Result<String, Error> {
         all.extend(slot_sync(settings));
     }
     all.insert("wal_retrieve_retry_interval", format!("{retry_ms}ms"));
-    all.insert("primary_conninfo", follow.0);
-    all.insert("primary_slot_name", follow.1);
+    all.insert("primary_conninfo", String::new());
+    all.insert("primary_slot_name", String::new());
     all.insert("default_transaction_read_only", on(read_only));
     // Sessions can pin the one above; this one shows what the files say.
     all.insert("quorate.read_only", on(read_only));
-    lines(all)
+    let mut text = lines(all)?;
+    if matches!(settings.role, Role::Standby { .. }) {
+        text.push_str(&format!("include_if_exists = '{REPLICATION_FILE}'\n"));
+    }
+    Ok(text)
+}
+
+/// The content of [`REPLICATION_FILE`]: where a standby streams from, and under which name and slot.
+pub fn render_replication(settings: &Settings) -> Result<String, Error> {
+    let slot = match &settings.role {
+        Role::Standby { slot, .. } => slot.clone(),
+        _ => String::new(),
+    };
+    lines([("primary_conninfo", primary_conninfo(settings)), ("primary_slot_name", slot)])
 }
 
 /// Logical slots that were made with `failover` are copied by the standbys (PostgreSQL 17 manual,

@@ -129,8 +129,11 @@ fn a_standby_follows_under_its_own_name() {
     }
     let delayed = render(&settings(late)).unwrap();
     assert_eq!(value(&delayed, "recovery_min_apply_delay"), Some("'3600000ms'"));
-    let text = render(&settings(role)).unwrap();
-    let conninfo = unquote(value(&text, "primary_conninfo").unwrap());
+    let text = render(&settings(role.clone())).unwrap();
+    assert_eq!(value(&text, "primary_conninfo"), Some("''"), "not in the data directory");
+    assert!(text.ends_with("include_if_exists = 'quorate.replication.conf'\n"), "{text}");
+    let replication = render_replication(&settings(role)).unwrap();
+    let conninfo = unquote(value(&replication, "primary_conninfo").unwrap());
     for part in [
         "host='db\\'2'",
         "port='5433'",
@@ -140,7 +143,7 @@ fn a_standby_follows_under_its_own_name() {
     ] {
         assert!(conninfo.contains(part), "{part} in {conninfo}");
     }
-    assert_eq!(value(&text, "primary_slot_name"), Some("'quorate_pg_1'"));
+    assert_eq!(value(&replication, "primary_slot_name"), Some("'quorate_pg_1'"));
     assert_eq!(value(&text, "recovery_min_apply_delay"), None);
 }
 
@@ -174,7 +177,8 @@ fn a_host_whose_addresses_are_known_needs_no_resolver() {
         delay_ms: 0,
     };
     let conninfo = |addresses: &[&str]| {
-        unquote(value(&render(&settings(role(addresses))).unwrap(), "primary_conninfo").unwrap())
+        let text = render_replication(&settings(role(addresses))).unwrap();
+        unquote(value(&text, "primary_conninfo").unwrap())
     };
     let text = conninfo(&[]);
     assert!(text.contains("host='db2'") && !text.contains("hostaddr"), "{text}");
@@ -306,7 +310,7 @@ fn logical_slots_are_kept_where_postgresql_can() {
     waits.operator.insert("wal_level".into(), "logical".into());
     let text = render(&waits).unwrap();
     assert_eq!(value(&text, "sync_replication_slots"), Some("'off'"), "not before its restart");
-    let text = rendered(&standby, 18, "logical");
+    let text = render_replication(&waits).unwrap();
     let conninfo = unquote(value(&text, "primary_conninfo").unwrap());
     assert!(conninfo.contains("dbname='postgres'"), "{conninfo}");
     // Nobody confirms, so nobody has to be waited for.

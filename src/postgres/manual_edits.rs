@@ -9,7 +9,7 @@ use super::layout::Layout;
 use super::os_user::OsUser;
 use super::sql::Session;
 use super::start::{self, Error};
-use super::{conf, connect, files, hba};
+use super::{conf, connect, files, hba, replication_conf};
 
 /// The file of `ALTER SYSTEM`, which has precedence over all others.
 pub const SYSTEM_FILE: &str = "postgresql.auto.conf";
@@ -62,6 +62,9 @@ pub fn changed(
         changed.synchronous |=
             name == "postgresql.conf" || about(&wanted) != about(&String::from_utf8_lossy(&found));
         changed.files.push(name);
+    }
+    if !replication_conf::is_installed(layout, settings)? {
+        changed.files.push(conf::REPLICATION_FILE);
     }
     let auto = files::read_if_exists(&layout.pgdata.join("postgresql.auto.conf"))?;
     let auto = auto.unwrap_or_default();
@@ -165,7 +168,7 @@ mod tests {
             ident: vec![],
         };
         let look = || changed(&layout, &settings, &rules).unwrap();
-        assert_eq!(look().files.len(), 5, "nothing is there yet");
+        assert_eq!(look().files.len(), 6, "nothing is there yet");
         let install = || {
             let running = start::ServerIs::Running;
             start::install(&layout, &user, &settings, &rules, running).unwrap()

@@ -4,7 +4,7 @@
 //! asked. It does not start the server: [`start::StartSpec`] says how, and the guard process
 //! starts it, so that the guard is the parent of everything that must die with the lease.
 //! May import `std`, `tokio`, `tokio-postgres`, `postgres-protocol`, `libc`, `nix`, `serde`,
-//! `thiserror`, `tracing`, types of the domain and rules of the configuration.
+//! `crc32c`, `thiserror`, `tracing`, types of the domain and rules of the configuration.
 //!
 //! ```text
 //!   binaries  os_user  files            programs, the user they run as, durable writes
@@ -17,6 +17,8 @@
 //!   conf  hba  credentials              what we write into a data directory
 //!   controldata  history  wal           what we read out of one
 //!   first_segment                       log that a half-written segment would hide
+//!   wal_tail                            flushed WAL that cannot be replayed
+//!   replication_conf                    the replication identity, outside the data directory
 //!   initdb  basebackup  rewind          how one is made, copied, turned back
 //!   connect  sql  status  shown  probe  questions to a running server, and the answers
 //!   access  logins                      the ways in, for us and for other members
@@ -67,6 +69,7 @@ pub mod own_files;
 pub mod probe;
 pub mod remote;
 pub mod replay;
+pub mod replication_conf;
 pub mod reserve;
 pub mod restored;
 pub mod rewind;
@@ -80,6 +83,7 @@ pub mod status;
 pub mod tls;
 pub mod volume;
 pub mod wal;
+pub mod wal_tail;
 pub mod words;
 
 use quorate_config as config;

@@ -35,8 +35,14 @@ const IDENT: &str = "pg_ident.conf";
 /// Records where a restore has paused.
 pub const PAUSED_FILE: &str = "quorate.paused";
 /// Files that describe an earlier server. `pg_ctl restart` would take its command line from the first.
-const OBSOLETE: [&str; 5] =
-    ["postmaster.opts", "current_logfiles", "quorate.conf.edited", "quorate.restored", PAUSED_FILE];
+const OBSOLETE: [&str; 6] = [
+    "postmaster.opts",
+    conf::REPLICATION_FILE,
+    "current_logfiles",
+    "quorate.conf.edited",
+    "quorate.restored",
+    PAUSED_FILE,
+];
 
 const INTRO: &str = "# Overrides for a restored server. They are not adopted into a cluster.\n";
 const SET_SECTION: &str = "# Given with --set:\n";

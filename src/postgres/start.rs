@@ -18,7 +18,7 @@ use super::binaries::Binaries;
 use super::controldata::{self, ControlData, DataDirectory};
 use super::layout::{self, Layout};
 use super::os_user::{self, Command, OsUser};
-use super::{conf, files, hba, history};
+use super::{conf, files, hba, history, replication_conf};
 use crate::domain::types::{SystemId, Timeline};
 
 const CHECK_DEADLINE: Duration = Duration::from_secs(10);
@@ -170,6 +170,10 @@ pub struct UserIds {
 /// The arguments that say where a server's data and settings are. `data_directory` is given here,
 /// since a value in a file that came with a copy would win over `-D`.
 pub fn place_arguments(layout: &Layout) -> Vec<OsString> {
+    arguments(layout, &layout.pgdata.join("postgresql.conf"))
+}
+
+fn arguments(layout: &Layout, config_file: &Path) -> Vec<OsString> {
     let setting = |name: &str, path: &Path| {
         let mut text = OsString::from(format!("{name}="));
         text.push(path);
@@ -179,7 +183,7 @@ pub fn place_arguments(layout: &Layout) -> Vec<OsString> {
         "-D".into(),
         layout.pgdata.clone().into(),
         "-c".into(),
-        setting("config_file", &layout.pgdata.join("postgresql.conf")),
+        setting("config_file", config_file),
         "-c".into(),
         setting("data_directory", &layout.pgdata),
     ]
@@ -194,7 +198,7 @@ pub fn spec(binaries: &Binaries, user: &OsUser, layout: &Layout) -> StartSpec {
     let ids = || UserIds { uid: user.uid(), gid: user.gid(), groups: user.groups().to_vec() };
     StartSpec {
         program: binaries.program("postgres"),
-        args: place_arguments(layout),
+        args: arguments(layout, &replication_conf::config_file(layout)),
         env,
         user: user.switches().then(ids),
         dir: layout.pgdata.clone(),
@@ -295,6 +299,7 @@ pub fn install(
         // PostgreSQL's every process would log that it is missing, at every reload.
         files::write_atomic(&floor, conf::HEADER.as_bytes(), 0o600, user)?;
     }
+    done.changed |= replication_conf::install(layout, user, settings, server)?;
     for (name, text) in rendered {
         done.changed |= files::write_if_changed(&path(name), text.as_bytes(), 0o600, user)?;
     }

@@ -115,8 +115,20 @@ impl PgDatabase {
         let own = &self.settings;
         // Its name, and how late it is to be, are not remembered: the worker says so before anything
         // is repaired. Where it could not, what lies there tells the name.
-        let path = own.layout.pgdata.join("quorate.conf");
-        let text = blocking(move || files::read_if_exists(&path)).await.ok()?.ok()??;
+        // Older releases keep it in the data directory.
+        let paths = [
+            own.layout.pgdata.join(conf::OWN_SETTINGS),
+            own.layout.run_dir.join(conf::REPLICATION_FILE),
+        ];
+        let read = move || {
+            let [main, replication] = paths;
+            let main = files::read_if_exists(&main).ok()??;
+            match String::from_utf8_lossy(&main).contains(conf::REPLICATION_FILE) {
+                true => files::read_if_exists(&replication).ok()?,
+                false => Some(main),
+            }
+        };
+        let text = blocking(read).await.ok()??;
         let private = own.keyring.names.of(&own.member, true);
         let streams_so = format!("application_name=''{private}''");
         let private = String::from_utf8_lossy(&text).contains(&streams_so);

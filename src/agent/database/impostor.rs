@@ -5,12 +5,15 @@
 //! before it is sent the first byte. So who streams under a member's name without its slot is a
 //! stranger, whose word would release commits that no member has. With private names that is only who
 //! has read them there; a stranger under a member's own name counts for nothing, and is left alone.
+//!
+//! A clone of a member has both its name and its slot. Only the leader can detect that: see `domain::impostor`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use super::{PgDatabase, lock};
 use crate::domain::alarm::{Alarm, AlarmCode, NoticeCode};
+use crate::domain::types::MemberName;
 use crate::postgres::names::{self, Names};
 use crate::postgres::sql::Session;
 use crate::postgres::status::PrimaryStatus;
@@ -23,6 +26,8 @@ const REMEMBERED: Duration = Duration::from_secs(60);
 pub(super) struct Watch {
     /// The walsenders that were seen in the last round.
     suspects: BTreeSet<i32>,
+    /// The members in whose name another server streams, according to the leader.
+    pub impersonated: BTreeSet<MemberName>,
     /// By the name that they gave: when one was last ended, how many were, and from where it came.
     ended: BTreeMap<String, Ended>,
 }
@@ -32,6 +37,8 @@ struct Ended {
     last: Instant,
     count: u64,
     client: String,
+    /// Whether it held the member's slot.
+    cloned: bool,
 }
 
 /// The walsenders that stream under a name which the setting lists, and do not hold the slot of
@@ -54,7 +61,15 @@ impl PgDatabase {
     /// Ends the walsenders that were found to be strangers twice in a row: slots and walsenders
     /// are not looked at in one moment. What fails is done in the next round.
     pub(super) async fn end_impostors(&self, session: &mut Session, status: &PrimaryStatus) {
-        let found = suspects(status, &self.settings.keyring.names);
+        let names = &self.settings.keyring.names;
+        let mut found = suspects(status, names);
+        let impersonated = lock(&self.memory).life.impostors.impersonated.clone();
+        let clones = status.walsenders.iter().filter_map(|walsender| {
+            let member = names.served(walsender).filter(|member| impersonated.contains(member))?;
+            Some((walsender.pid, member.to_string()))
+        });
+        let clones: BTreeMap<i32, String> = clones.collect();
+        found.extend(clones.clone());
         let before = {
             let watch = &mut lock(&self.memory).life.impostors;
             std::mem::replace(&mut watch.suspects, found.keys().copied().collect())
@@ -67,22 +82,28 @@ impl PgDatabase {
             );
             let Ok(rows) = session.query(&sql).await else { return };
             let Some(client) = rows.first().and_then(|r| r.text("client").ok()) else { continue };
-            self.note_ended(name, client.to_owned());
+            self.note_ended(name, client.to_owned(), clones.contains_key(&pid));
         }
     }
 
-    fn note_ended(&self, name: String, client: String) {
-        let text = format!(
-            "a replication connection from {client} called itself {name} without holding its \
-             slot, so that its word would have confirmed commits: it was ended"
-        );
+    fn note_ended(&self, name: String, client: String, cloned: bool) {
+        let text = match cloned {
+            true => format!(
+                "a server at {client} streamed as {name} while {name} itself was not streaming: its \
+                 walsender was terminated"
+            ),
+            false => format!(
+                "a replication connection from {client} called itself {name} without holding its \
+                 slot, so that its word would have confirmed commits: it was ended"
+            ),
+        };
         let told = {
             let ended = &mut lock(&self.memory).life.impostors.ended;
-            let new = Ended { last: Instant::now(), count: 0, client: String::new() };
+            let new = Ended { last: Instant::now(), count: 0, client: String::new(), cloned };
             let entry = ended.entry(name).or_insert(new);
             entry.last = Instant::now();
             entry.count += 1;
-            entry.client = client;
+            (entry.client, entry.cloned) = (client, cloned);
             entry.count > 1
         };
         // One that comes back all the time would fill the history.
@@ -97,15 +118,19 @@ impl PgDatabase {
         ended.retain(|_, e| e.last.elapsed() < REMEMBERED);
         let alarm = |(name, e): (&String, &Ended)| {
             let (count, client) = (e.count, &e.client);
-            Alarm::about(
-                AlarmCode::Impostor,
-                // The member's own name, without what makes it private.
-                name.split('.').next().unwrap_or_default(),
-                format!(
+            let text = match e.cloned {
+                true => format!(
+                    "a server at {client} streamed with the name and slot of {name} while {name} \
+                     itself was not streaming, and was disconnected {count} times: stop that copy \
+                     of {name}, or clear its primary_conninfo"
+                ),
+                false => format!(
                     "somebody at {client} connects for replication with application_name={name}, \
                      which is a member's, and was cut off {count} times: give it another name"
                 ),
-            )
+            };
+            // The member's own name, without what makes it private.
+            Alarm::about(AlarmCode::Impostor, name.split('.').next().unwrap_or_default(), text)
         };
         ended.iter().map(alarm).collect()
     }
@@ -114,7 +139,6 @@ impl PgDatabase {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::domain::types::MemberName;
     use crate::postgres::status::Walsender;
 
     fn walsender(pid: i32, name: &str, slot: Option<&str>, state: &str) -> Walsender {

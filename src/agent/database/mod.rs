@@ -562,6 +562,10 @@ impl Database for PgDatabase {
         self.open_writes(epoch, sync, spec).await
     }
 
+    fn set_impersonated(&self, members: std::collections::BTreeSet<MemberName>) {
+        lock(&self.memory).life.impostors.impersonated = members;
+    }
+
     fn learn_addresses(&self, others: &[String]) {
         self.learn_addresses(others);
     }

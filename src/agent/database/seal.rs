@@ -3,18 +3,19 @@
 use std::time::Duration;
 
 use super::conf::Role;
-use super::error::Result;
+use super::error::{self, Result};
 use super::server::{Beside, Server};
 use super::{PgDatabase, blocking, lock};
 use crate::agent::driver::{Error, Position};
 use crate::agent::steps;
 use crate::domain::lineage::Lineage;
 use crate::domain::state::ClusterSpec;
-use crate::domain::types::{Epoch, Timeline};
+use crate::domain::types::{Epoch, Lsn, Timeline};
 use crate::postgres::activity::Device;
 use crate::postgres::history::{self, History};
 use crate::postgres::replay;
 use crate::postgres::shown::StandbyStatus;
+use crate::postgres::wal_tail::{self, Tail};
 use crate::runtime::BootRuntime;
 
 /// For how long a standby that does not come to rest is watched whether it works.
@@ -37,10 +38,36 @@ impl PgDatabase {
         self.worker.put(session);
         let position = sealed?;
         lock(&self.memory).life.following = None;
-        if !lock(&self.memory).life.only_sealed {
+        // A restart would lose the evidence, so the worker has to record it first. Such a member is not promoted.
+        if !lock(&self.memory).life.only_sealed && position.unreadable.is_none() {
             self.refuse_half_turned(position.wal_epoch.timeline()).await?;
         }
         Ok(position)
+    }
+
+    /// See [`steps::Driver::unreadable_wal`].
+    pub(super) async fn unreadable_wal(
+        &self,
+        timeline: Timeline,
+        replayed: Lsn,
+        received: Option<Lsn>,
+    ) -> Result<Option<String>> {
+        let segment_bytes = self.segment_bytes().await?;
+        let find = |written_here: bool| {
+            let wal = self.settings.layout.wal_dir();
+            blocking(move || {
+                let booted = wal_tail::boot_time();
+                let tail = Tail { timeline, replayed, received, written_here, booted };
+                wal_tail::find_damage(&wal, segment_bytes, &tail)
+            })
+        };
+        let mut damage = find(false).await?.map_err(error::file)?;
+        if damage.is_some()
+            && self.load_record().await?.is_some_and(|record| record.held >= timeline.epoch())
+        {
+            damage = find(true).await?.map_err(error::file)?;
+        }
+        Ok(damage.map(|damage| damage.to_string()))
     }
 
     /// Refuses where the server may have turned to a timeline after `own` without a record of it. Promoted, it would read

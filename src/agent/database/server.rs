@@ -240,6 +240,15 @@ impl<'a> steps::Driver for Beside<'a> {
         found.map_err(|e| Error::Failed(e.to_string()))
     }
 
+    async fn unreadable_wal(
+        &self,
+        timeline: Timeline,
+        replayed: Lsn,
+        received: Option<Lsn>,
+    ) -> Result<Option<String>> {
+        self.database.unreadable_wal(timeline, replayed, received).await
+    }
+
     fn help_standbys(&self) {
         self.database.checkpoint_once();
         self.database.let_standbys_in();

@@ -197,6 +197,14 @@ pub trait Driver: Sync {
     /// The timeline that wrote the last byte before `lsn`.
     fn timeline_at(&self, lsn: Lsn) -> impl Future<Output = Result<Timeline>> + Send;
 
+    /// The evidence, if complete records follow the end of replay, which is on `timeline`. An incomplete last record is none.
+    fn unreadable_wal(
+        &self,
+        timeline: Timeline,
+        replayed: Lsn,
+        received: Option<Lsn>,
+    ) -> impl Future<Output = Result<Option<String>>> + Send;
+
     /// Too few standbys confirm: does what they may wait for, beside everything else.
     fn help_standbys(&self);
 

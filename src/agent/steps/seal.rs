@@ -2,7 +2,7 @@
 //!
 //! Owns the procedure on a running standby. The promise of the epoch was made durable before, by the
 //! caller. The position is what was *replayed*: what was received can stay ahead of it for ever, when
-//! the sender was cut off inside a record. Where the deadline passes again and again, the caller kills
+//! the sender was cut off inside a record. Any other gap is reported as unreadable WAL. Where the deadline passes again and again, the caller kills
 //! the process tree and starts the server sealed.
 
 use std::future::Future;
@@ -71,7 +71,12 @@ pub async fn seal<RT: Runtime, D: Driver>(
         false => timeline.epoch(),
     };
     let lineage = lineage.unwrap_or_else(|| Lineage::root(timeline.epoch()));
-    Ok(Position { wal_epoch, lsn, lineage })
+    let received = last.and_then(|status| status.receive);
+    let unreadable = match without(Mutant::UnreadableWalCounts) {
+        true => None,
+        false => driver.unreadable_wal(timeline, lsn, received).await?,
+    };
+    Ok(Position { wal_epoch, lsn, lineage, unreadable })
 }
 
 /// Waits until the server takes connections.

@@ -134,8 +134,12 @@ type OneWorker = fixture_test::OneWorker<Server>;
 impl World {
     fn new() -> (Self, OneWorker) {
         let bench = Bench::active("b a", 1);
-        let position =
-            Position { wal_epoch: Epoch(1), lsn: Lsn(100), lineage: Lineage::root(Epoch(1)) };
+        let position = Position {
+            wal_epoch: Epoch(1),
+            lsn: Lsn(100),
+            lineage: Lineage::root(Epoch(1)),
+            unreadable: None,
+        };
         let state =
             State { sealed: Ok(position), disk: "old", record: None, no_room: false, life: b'a' };
         let database = Arc::new(Server(Mutex::new(state), watch::Sender::new(Tree::None)));

@@ -10,12 +10,13 @@ use super::{QUICK, Worker};
 use crate::agent::driver::{Database, Error, Position, Seen};
 use crate::clock::Clock;
 use crate::domain::desired::{Desired, desired_on};
+use crate::domain::flushed::{has_regressed, replayable};
 use crate::domain::observation::Data;
 use crate::domain::place::{Part, Reached, missing};
 use crate::domain::reconcile::Process;
 use crate::domain::record::DataMark;
 use crate::domain::state::ClusterState;
-use crate::domain::types::Epoch;
+use crate::domain::types::{Epoch, Lsn};
 use crate::runtime::Runtime;
 use crate::session::Transport;
 
@@ -63,7 +64,11 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             }
         }
         let wanted = desired_on(state, &self.shared.member.name, &self.shared.options.node);
+        if let Err(error) = self.recheck_sealed().await {
+            debug!(%error, "could not record that the member has lost WAL");
+        }
         let Some(reached) = self.reached(&wanted) else { return };
+        self.shared.lock().symptoms.flushed = Some(reached);
         let known = self.shared.lock().record.reached;
         let news = known.is_none_or(|known| known.epoch != reached.epoch);
         if known == Some(reached) || (!news && now < self.reached_at) {
@@ -75,9 +80,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         }
     }
 
-    /// The end of a whole record that is surely on the disk here. Where WAL is flushed to can be in
-    /// the middle of one, which a crash leaves unreadable: so that is taken which was replayed, here
-    /// or by a standby that got it from here.
+    /// The end of a whole record that is surely on the disk here.
     fn reached(&self, wanted: &Desired) -> Option<Reached> {
         let inner = self.shared.lock();
         if inner.record.data != DataMark::Intact {
@@ -86,11 +89,11 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         match (&inner.process, inner.life.seen.as_ref()?, wanted) {
             (
                 Process::Following { epoch, .. },
-                Seen::Standby { replay, streaming: Some(timeline), .. },
+                Seen::Standby { replay, flushed, streaming: Some(timeline), .. },
                 Desired::Follow(duty),
             ) if timeline.epoch() == *epoch && duty.epoch == *epoch => {
                 let last = duty.lineage.last().filter(|last| last.epoch == *epoch)?;
-                Reached::new(*epoch, last.start, *replay)
+                Reached::new(*epoch, last.start, replayable(*flushed, *replay))
             }
             (
                 Process::Primary { epoch, promoted: true, .. },
@@ -100,38 +103,98 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 let last =
                     inner.life.lineage.as_ref()?.last().filter(|last| last.epoch == *epoch)?;
                 let replayed = standbys.values().filter(|s| s.streaming).map(|s| s.replayed);
-                let replayed = replayed.filter(|lsn| lsn <= flushed).max()?;
-                Reached::new(*epoch, last.start, replayed)
+                let replayed = replayed.filter(|lsn| lsn <= flushed).max().unwrap_or_default();
+                Reached::new(*epoch, last.start, replayable(*flushed, replayed))
             }
             _ => None,
         }
     }
 
-    /// Whether the data still has all that it once had. If not, it is that of long ago: an old volume
-    /// that appeared above newer data, or one that was restored. Commits that others count on this
-    /// member for may be missing, so it counts nowhere, like a copy, until it has caught up.
+    /// Keeps the WAL receiver's last LSN when a seal fails, because a restart of PostgreSQL forgets it.
+    pub(super) fn note_flushed_before_restart(&self) {
+        let inner = &mut *self.shared.lock();
+        if let (Some(known), Some(Seen::Standby { replay, flushed, .. })) =
+            (&mut inner.symptoms.flushed, &inner.life.seen)
+        {
+            known.lsn = known.lsn.max(replayable(*flushed, *replay));
+        }
+    }
+
+    /// The position that this agent or the leader saw the member flush, if its WAL now ends before that.
+    fn missed_flush(&self, wal_epoch: Epoch, lsn: Lsn) -> Option<Reached> {
+        let member = &self.shared.member;
+        let snapshot = self.shared.known.get();
+        let presence = snapshot.presence.get(&member.cluster).and_then(|p| p.get(&member.name));
+        let own = self.shared.lock().symptoms.flushed;
+        let marks = [own, presence.and_then(|p| p.flushed)];
+        marks.into_iter().flatten().find(|mark| has_regressed(*mark, wal_epoch, lsn))
+    }
+
+    /// Compares a sealed member with the leader's high-water mark, which can arrive after the seal.
+    async fn recheck_sealed(&mut self) -> Result<(), Error> {
+        let (wal_epoch, lsn) = {
+            let inner = self.shared.lock();
+            match (&inner.process, inner.record.data) {
+                (Process::Sealed { position: Some(at), .. }, DataMark::Intact) => {
+                    (at.wal_epoch, at.lsn)
+                }
+                _ => return Ok(()),
+            }
+        };
+        match self.missed_flush(wal_epoch, lsn) {
+            Some(mark) => self.stop_counting(wal_epoch, older(wal_epoch, lsn, mark)).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Checks that a newly sealed member can replay all WAL that it has ever flushed. If it cannot, commits that it has
+    /// acknowledged may be missing, so it counts in no quorum, like a copy, until it has caught up.
     pub(super) async fn check_reached(&mut self, position: &Position) -> Result<(), Error> {
-        let reached = {
-            let record = &self.shared.lock().record;
-            record.reached.filter(|_| record.data == DataMark::Intact)
+        let Position { wal_epoch, lsn, .. } = *position;
+        let recorded = {
+            let inner = &mut *self.shared.lock();
+            if inner.record.data != DataMark::Intact {
+                inner.symptoms.flushed = None;
+                return Ok(());
+            }
+            inner.record.reached
         };
-        let Some(reached) = reached.filter(|r| !r.is_in(&position.lineage, position.lsn)) else {
-            return Ok(());
+        let missed = recorded.filter(|r| !r.is_in(&position.lineage, lsn));
+        let text = match (
+            &position.unreadable,
+            missed.or_else(|| self.missed_flush(wal_epoch, lsn)),
+        ) {
+            (Some(evidence), _) => format!(
+                "its WAL cannot be replayed past {lsn} of epoch {wal_epoch}, but {evidence}: \
+                 acknowledged commits may be missing, so it counts in no quorum until it has caught \
+                 up with a primary; check its disk and its server log; if there is no primary, start \
+                 the old one, or accept the loss with `hactl failover --accept-data-loss`"
+            ),
+            (None, Some(mark)) => older(wal_epoch, lsn, mark),
+            (None, None) => return Ok(()),
         };
-        let text = format!(
-            "its data ends at {} of epoch {}, and has been at {} of epoch {}: it is older than it was, \
-             so it counts in no quorum until it has caught up with a primary; see whether the right \
-             volume is mounted; where the data of all members was taken back on purpose, \
-             `hactl failover --accept-data-loss` has one of them lead",
-            position.lsn, position.wal_epoch, reached.lsn, reached.epoch
-        );
-        warn!(member = %self.shared.member.name, %text, "old data");
+        self.stop_counting(wal_epoch, text).await
+    }
+
+    async fn stop_counting(&mut self, wal_epoch: Epoch, text: String) -> Result<(), Error> {
+        warn!(member = %self.shared.member.name, %text, "the member has lost WAL");
         self.record(|r| {
-            r.data = DataMark::Copied { source: position.wal_epoch, until: None };
+            r.data = DataMark::Copied { source: wal_epoch, until: None };
             (r.held, r.reached) = (Epoch(0), None);
         })
         .await?;
+        self.shared.lock().symptoms.flushed = None;
         self.shared.problem(OLDER, Some(text));
         Ok(())
     }
+}
+
+fn older(wal_epoch: Epoch, lsn: Lsn, mark: Reached) -> String {
+    format!(
+        "its data ends at {lsn} of epoch {wal_epoch}, and has been at {} of epoch {}: it is older than \
+         it was, so it counts in no quorum until it has caught up with a primary; check for a wrong \
+         volume, a reverted snapshot, deleted WAL or a clone of this member; if there is no primary, \
+         start the old one, or accept the loss with `hactl failover --accept-data-loss`",
+        mark.lsn, mark.epoch
+    )
 }

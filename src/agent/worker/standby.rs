@@ -188,6 +188,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 return self.stop_server().await;
             }
             Err(error) => {
+                self.note_flushed_before_restart();
                 if self.shared.clock.now().since(since) >= SEAL_MAX {
                     // It may be hung. Started anew it is sealed from its first moment.
                     warn!(member = %self.shared.member.name, %error, "it cannot be sealed: killed");

@@ -66,6 +66,8 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             return Pause::For(TICK);
         }
         let presence = snapshot.presence.get(&self.shared.member.cluster);
+        let impersonated = presence.into_iter().flatten().filter(|(_, known)| known.impersonated);
+        self.shared.database.set_impersonated(impersonated.map(|(m, _)| m.clone()).collect());
         let other = |member: &MemberName| {
             let known = presence.and_then(|p| p.get(member));
             Other {

@@ -241,7 +241,8 @@ impl Pass<'_> {
         let of = |name: &MemberName| {
             let report = &self.fresh(name)?.report;
             let Condition::Standby(view) = &report.condition else { return None };
-            let sealed = self.sealed(name).filter(|_| !view.counts)?;
+            let sealed =
+                self.sealed(name).filter(|sealed| !view.counts || self.has_regressed(sealed))?;
             let known = candidate::evidence_problem(self.state, sealed).is_none();
             let knows = report.about.level >= Level::SECOND;
             (known && knows).then(|| Sealed { no_room: !self.has_space(name), ..sealed.clone() })
@@ -270,7 +271,7 @@ impl Pass<'_> {
                 let sealed = view.sealed.as_ref()?;
                 let same_life = report.guard.as_ref() == Some(&sealed.guard);
                 let known = candidate::evidence_problem(self.state, sealed).is_none();
-                let fit = view.counts && same_life && known;
+                let fit = view.counts && same_life && known && !self.has_regressed(sealed);
                 (fit && sealed.member == *name)
                     .then(|| Sealed { no_room: !self.has_space(name), ..sealed.clone() })
             })

@@ -150,11 +150,11 @@ impl Pass<'_> {
     }
 
     fn may_count(&self, primary: &MemberName, name: &MemberName) -> bool {
-        self.may_confirm(primary, name) && self.counts(name)
+        self.may_confirm(primary, name) && self.counts(name) && !self.is_impersonated(name)
     }
 
     /// Whether its data is proven, by what it says now.
-    fn counts(&self, name: &MemberName) -> bool {
+    pub(super) fn counts(&self, name: &MemberName) -> bool {
         self.fresh(name)
             .filter(|_| !self.is_outdated(name))
             .is_some_and(|o| matches!(&o.report.condition, Condition::Standby(view) if view.counts))
@@ -176,7 +176,9 @@ impl Pass<'_> {
             let last = self.observed.last_streaming.get(name).copied().unwrap_or(since);
             self.now.since(last.max(since)) >= patience
         };
-        let allowed = |name: &MemberName| self.may_confirm(&tenure.member, name);
+        let allowed = |name: &MemberName| {
+            self.may_confirm(&tenure.member, name) && !self.is_impersonated(name)
+        };
         let kept = current.members.iter().filter(|m| allowed(m) && !gone(m));
         let mut members: BTreeSet<MemberName> = kept.chain(streaming).cloned().collect();
         members.remove(&tenure.member);

@@ -9,7 +9,7 @@ use crate::generate;
 use crate::input::Input;
 use crate::postgres::conf::{
     self, Role, Settings, Standby, Synchronous, check_operator, is_owned, render, render_operator,
-    strip_owned,
+    render_replication, strip_owned,
 };
 use crate::postgres::hba::{self, Rules};
 use crate::postgresql;
@@ -131,7 +131,11 @@ fn ours(input: &mut Input<'_>) {
     assert_eq!(get("synchronous_standby_names"), settings.synchronous.render());
     assert_eq!(get("listen_addresses"), settings.listen_addresses);
     assert_eq!(get("restore_command"), "");
-    let line = get("primary_conninfo");
+    assert_eq!(get("primary_conninfo"), "", "the data directory has no replication identity");
+    let Ok(text) = render_replication(&settings) else { return };
+    let read = postgresql::settings(&text)
+        .unwrap_or_else(|line| panic!("PostgreSQL refuses line {line} of {text:?}"));
+    let (_, line) = read.into_iter().find(|(n, _)| n == "primary_conninfo").expect("a conninfo");
     match &settings.role {
         Role::Standby { host, name, .. } => {
             let read = postgresql::conninfo(&line).unwrap_or_else(|| panic!("libpq: {line:?}"));

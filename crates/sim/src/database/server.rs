@@ -329,6 +329,17 @@ impl<'a> steps::Driver for &'a SimDatabase {
         found.ok_or_else(|| Error::Failed(format!("no WAL segment holds the bytes before {lsn}")))
     }
 
+    async fn unreadable_wal(
+        &self,
+        _: Timeline,
+        replayed: Lsn,
+        _: Option<Lsn>,
+    ) -> Result<Option<String>> {
+        let inner = self.machine.lock();
+        let damaged = inner.host.server.dir().is_some_and(|dir| dir.wal.is_damaged_at(replayed));
+        Ok(damaged.then(|| format!("the record at {replayed} has an incorrect checksum")))
+    }
+
     fn help_standbys(&self) {
         self.checkpoint_once();
     }

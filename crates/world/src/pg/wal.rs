@@ -212,6 +212,8 @@ pub struct Wal {
     logs: BTreeMap<Timeline, Log>,
     /// WAL before this was removed.
     oldest: Lsn,
+    /// The record that fails its checksum: its timeline and start.
+    damaged: Option<(Timeline, Lsn)>,
 }
 
 impl Wal {
@@ -232,6 +234,8 @@ impl Wal {
 
     /// Writes a record, over whatever is there.
     pub fn put(&mut self, record: Record) {
+        self.damaged
+            .take_if(|(timeline, start)| *timeline <= record.timeline && *start == record.start);
         self.logs.entry(record.timeline).or_default().put(record);
     }
 
@@ -262,6 +266,20 @@ impl Wal {
             log.records.retain(|r| r.end <= from || r.start >= to);
         }
         self.logs.retain(|_, log| !log.records.is_empty());
+    }
+
+    /// Makes the record that begins at `start` on the newest timeline unreadable, if there is one.
+    pub fn damage(&mut self, start: Lsn) {
+        let newest = self.logs.values().next_back().and_then(|log| log.at(start)).copied();
+        if let Some(record) = newest.filter(|_| self.damaged.is_none()) {
+            self.tear(record.timeline, record.start, record.end);
+            self.damaged = Some((record.timeline, start));
+        }
+    }
+
+    /// Whether a complete record that fails its checksum begins at `start`.
+    pub fn is_damaged_at(&self, start: Lsn) -> bool {
+        self.damaged.is_some_and(|(_, at)| at == start)
     }
 
     /// Removes what ends behind `end` on all timelines but `kept`, as a promotion does

@@ -1,0 +1,106 @@
+//! The highest LSN that each member is known to have flushed.
+//!
+//! A read quorum assumes that a member still has all WAL that was acknowledged in its name. A reverted virtual machine, lost
+//! WAL or a clone that acknowledged in its place breaks that assumption. The leader therefore remembers what the member and
+//! the primary have reported, and a member whose WAL ends earlier counts in no quorum.
+//!
+//! Positions are compared by (epoch, LSN). A rewind or a new copy needs no exception: it counts only after it has caught up with
+//! the primary, and is then past every earlier position.
+
+use std::collections::BTreeMap;
+
+use super::level::Level;
+use super::lineage::Entry;
+use super::mutant::{self, Mutant};
+use super::observation::{Condition, Sealed};
+use super::place::Reached;
+use super::state::{ClusterState, Phase};
+use super::types::{Epoch, Lsn, MemberName};
+
+/// `XLOG_BLCKSZ`.
+const PAGE_BYTES: u64 = 8192;
+/// `SizeOfXLogLongPHD`.
+const PAGE_HEADER_BYTES_MAX: u64 = 40;
+
+/// Returns a flush LSN if it is known to be the end of a record. PostgreSQL flushes and sends WAL up to the end of a record or
+/// up to a page boundary, and only a page boundary can be inside a record.
+pub fn record_end(flushed: Lsn) -> Option<Lsn> {
+    (flushed.0 % PAGE_BYTES > PAGE_HEADER_BYTES_MAX).then_some(flushed)
+}
+
+/// The LSN that a server with these positions must be able to replay to after a crash.
+pub fn replayable(flushed: Lsn, replayed: Lsn) -> Lsn {
+    record_end(flushed).map_or(replayed, |end| end.max(replayed))
+}
+
+/// Whether WAL that ends at `lsn` of `wal_epoch` lacks something that was flushed before.
+pub fn has_regressed(flushed: Reached, wal_epoch: Epoch, lsn: Lsn) -> bool {
+    (wal_epoch, lsn) < (flushed.epoch, flushed.lsn) && !mutant::without(Mutant::RegressedCounts)
+}
+
+/// The leader's high-water marks for one cluster.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct FlushMarks {
+    /// The newest promoted epoch. Reports about other epochs are ignored.
+    current: Option<Entry>,
+    marks: BTreeMap<MemberName, Reached>,
+}
+
+impl FlushMarks {
+    /// The highest position that `member` is known to have flushed.
+    pub fn of(&self, member: &MemberName) -> Option<Reached> {
+        self.marks.get(member).copied()
+    }
+
+    /// The mark that a sealed member falls short of, if any.
+    pub fn missed_by(&self, sealed: &Sealed) -> Option<Reached> {
+        self.of(&sealed.member).filter(|mark| has_regressed(*mark, sealed.wal_epoch, sealed.lsn))
+    }
+
+    /// Follows the agreed state, and drops the marks that no longer apply.
+    pub fn note_state(&mut self, state: &ClusterState, level: Level) {
+        // Below this level an operator could not fail over to a member that does not count.
+        let applies = state.phase == Phase::Running && level >= Level::SECOND;
+        self.current = state.lineage.last().filter(|_| applies);
+        // The operator has accepted whatever this member lacks.
+        let waived = state.tenure.as_ref().filter(|t| t.waived).map(|t| (&t.member, t.epoch));
+        self.marks.retain(|member, mark| {
+            applies
+                && mark.epoch <= state.epoch
+                && state.members.contains_key(member)
+                && !waived.is_some_and(|(holder, epoch)| holder == member && mark.epoch < epoch)
+        });
+    }
+
+    /// Raises the marks by a report of `member`.
+    pub fn note_report(&mut self, member: &MemberName, condition: &Condition) {
+        match condition {
+            Condition::Standby(view) => {
+                if let Some(epoch) = view.streaming {
+                    self.raise(member, epoch, replayable(view.flushed, view.replay));
+                }
+            }
+            Condition::Primary(view) => {
+                self.raise(member, view.epoch, replayable(view.flushed, Lsn(0)));
+                for (standby, progress) in &view.standbys {
+                    self.raise(
+                        standby,
+                        view.epoch,
+                        replayable(progress.flushed, progress.replayed),
+                    );
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn raise(&mut self, member: &MemberName, epoch: Epoch, lsn: Lsn) {
+        let current = self.current.filter(|current| current.epoch == epoch);
+        let Some(new) = current.and_then(|current| Reached::new(epoch, current.start, lsn)) else {
+            return;
+        };
+        if self.of(member).is_none_or(|old| (old.epoch, old.lsn) < (epoch, lsn)) {
+            self.marks.insert(member.clone(), new);
+        }
+    }
+}

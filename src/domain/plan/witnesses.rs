@@ -1,0 +1,38 @@
+//! Members whose own report contradicts what else is known about them: see `flushed` and `impostor`.
+
+use super::super::observation::Sealed;
+use super::super::types::MemberName;
+use super::{Finding, Pass};
+
+impl Pass<'_> {
+    /// Whether a sealed member lacks WAL that was flushed in its name.
+    pub(super) fn has_regressed(&self, sealed: &Sealed) -> bool {
+        self.observed.flushed.missed_by(sealed).is_some()
+    }
+
+    /// Whether the member must leave the synchronous standbys because another server uses its name.
+    pub(super) fn is_impersonated(&self, member: &MemberName) -> bool {
+        self.state.active_primary().is_some() && self.observed.impostors.impersonates(member)
+    }
+
+    /// Explains each member that does not count because of a disagreement.
+    pub(super) fn disagreements(&self) -> impl Iterator<Item = Finding> {
+        self.state.members.keys().filter_map(|member| {
+            let problem = if self.is_impersonated(member) {
+                "it is not streaming, but another server acknowledges commits in its name; find and \
+                 stop that copy of it"
+                    .to_owned()
+            } else {
+                // Its agent explains it once it has noticed.
+                let sealed = self.sealed(member).filter(|_| self.counts(member))?;
+                let mark = self.observed.flushed.missed_by(sealed)?;
+                format!(
+                    "its WAL ends at {} of epoch {}, but {} of epoch {} was flushed in its name: it \
+                     is older than it was, so it counts in no quorum until it has caught up",
+                    sealed.lsn, sealed.wal_epoch, mark.lsn, mark.epoch
+                )
+            };
+            Some(Finding::MemberProblem { member: member.clone(), problem })
+        })
+    }
+}

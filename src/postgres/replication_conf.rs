@@ -1,0 +1,101 @@
+//! Keeps a member's replication identity (`primary_conninfo`, `primary_slot_name`) out of its data directory.
+//!
+//! A copy of the data directory that had the identity would take the member's slot and acknowledge commits in its name. An
+//! absolute include would not help, because a copy on the same machine could follow it.
+//!
+//! `quorate.conf` therefore includes [`FILE`] by a relative name, which PostgreSQL resolves next to the including file. The file
+//! in the data directory is empty. The member's server starts with a `config_file` in the run directory, which reads
+//! `quorate.conf` a second time through a link there, and so finds the file with the identity. An older release that takes
+//! over the running server rewrites `quorate.conf` without the include, so a stale identity never overrides its settings.
+
+use std::path::PathBuf;
+
+use super::conf::{self, FLOOR_FILE, HEADER, OWN_SETTINGS, REPLICATION_FILE as FILE};
+use super::files;
+use super::layout::Layout;
+use super::os_user::OsUser;
+use super::start::{Error, ServerIs};
+
+/// The command line of the last server that started on a data directory.
+const COMMAND_LINE: &str = "postmaster.opts";
+
+/// The `config_file` of the member's server.
+pub fn config_file(layout: &Layout) -> PathBuf {
+    layout.run_dir.join("postgresql.conf")
+}
+
+/// Whether the running server was started by an older release. It reads only its data directory until it restarts.
+fn reads_data_directory_only(layout: &Layout) -> Result<bool, Error> {
+    let Some(command) = files::read_if_exists(&layout.pgdata.join(COMMAND_LINE))? else {
+        return Ok(false);
+    };
+    let command = String::from_utf8_lossy(&command);
+    // The file is empty for a moment while the server writes it.
+    Ok(command.ends_with('\n') && !command.contains(&*config_file(layout).to_string_lossy()))
+}
+
+/// The files with their contents. Only a standby reads the identity, so a seal or a promotion does not wait for those writes.
+fn render(
+    layout: &Layout,
+    settings: &conf::Settings,
+    server: ServerIs,
+) -> Result<Vec<(PathBuf, String)>, Error> {
+    let quoted = |name: &str| {
+        let path = layout.pgdata.join(name);
+        conf::quote(&path.to_string_lossy()).ok_or(conf::Error::Value { name: name.to_owned() })
+    };
+    let main = format!(
+        "{HEADER}include {}\ninclude '{OWN_SETTINGS}'\ninclude_if_exists {}\n",
+        quoted("postgresql.conf")?,
+        quoted(FLOOR_FILE)?
+    );
+    let mut rendered = vec![(config_file(layout), main)];
+    if server == ServerIs::Stopped || matches!(settings.role, conf::Role::Standby { .. }) {
+        let identity = conf::render_replication(settings)?;
+        let inside = if reads_data_directory_only(layout)? { identity.as_str() } else { HEADER };
+        rendered.push((layout.pgdata.join(FILE), inside.to_owned()));
+        rendered.push((layout.run_dir.join(FILE), identity));
+    }
+    Ok(rendered)
+}
+
+fn is_linked(layout: &Layout) -> bool {
+    let target = std::fs::read_link(layout.run_dir.join(OWN_SETTINGS));
+    target.is_ok_and(|target| target == layout.pgdata.join(OWN_SETTINGS))
+}
+
+/// Writes the files, before the `quorate.conf` that includes them. Returns whether any changed.
+pub(super) fn install(
+    layout: &Layout,
+    user: &OsUser,
+    settings: &conf::Settings,
+    server: ServerIs,
+) -> Result<bool, Error> {
+    if server == ServerIs::Stopped {
+        files::remove_if_exists(&layout.pgdata.join(COMMAND_LINE))?;
+    }
+    if !files::exists(&layout.run_dir)? {
+        files::ensure_dir(&layout.run_dir, 0o700, user)?;
+    }
+    let mut changed = !is_linked(layout);
+    if changed {
+        let link = layout.run_dir.join(OWN_SETTINGS);
+        files::remove_if_exists(&link)?;
+        std::os::unix::fs::symlink(layout.pgdata.join(OWN_SETTINGS), &link)
+            .map_err(|e| files::Error::new("create the link", &link, e))?;
+    }
+    for (path, text) in render(layout, settings, server)? {
+        changed |= files::write_if_changed(&path, text.as_bytes(), 0o600, user)?;
+    }
+    Ok(changed)
+}
+
+/// Whether the files are as [`install`] writes them.
+pub(super) fn is_installed(layout: &Layout, settings: &conf::Settings) -> Result<bool, Error> {
+    for (path, text) in render(layout, settings, ServerIs::Running)? {
+        if files::read_if_exists(&path)?.as_deref() != Some(text.as_bytes()) {
+            return Ok(false);
+        }
+    }
+    Ok(is_linked(layout))
+}

@@ -1,0 +1,253 @@
+//! Tells an incomplete last WAL record from WAL that was written completely and cannot be replayed.
+//!
+//! PostgreSQL treats both as the end of WAL. The first is normal after a crash and holds no acknowledged commit. The second
+//! (a damaged byte, a missing or truncated segment) can hide commits that this server has acknowledged.
+//!
+//! The check reads a few pages, however large the last record is, because it runs during every failover.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use super::files;
+use super::wal::{self, FIRST_HEADER_BYTES, PAGE_BYTES};
+use crate::domain::flushed::record_end;
+use crate::domain::types::{Lsn, Timeline};
+
+/// `SizeOfXLogShortPHD`.
+const PAGE_HEADER_BYTES: u64 = 24;
+/// `SizeOfXLogRecord`.
+const RECORD_HEADER_BYTES: usize = 24;
+/// `XLP_FIRST_IS_CONTRECORD`.
+const CONTINUES_RECORD: u16 = 1;
+/// The unit that a disk writes atomically.
+const SECTOR_BYTES: u64 = 512;
+/// Number of consecutive unwritten pages after which the search continues in the next segment.
+const UNWRITTEN_PAGES_MAX: u32 = 8;
+/// Number of consecutive unwritten segment files after which the search stops.
+const UNWRITTEN_SEGMENTS_MAX: u32 = 4;
+
+/// Evidence that complete WAL records follow the end of replay.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Damage {
+    /// The WAL receiver has flushed at least one more complete record.
+    #[error("WAL was flushed up to {0}")]
+    Flushed(Lsn),
+    /// An intact record follows the unreadable one.
+    #[error("an intact record follows at {0}")]
+    LaterRecord(Lsn),
+    /// The next record is complete and fails its checksum.
+    #[error("the record at {0} has an incorrect checksum")]
+    Checksum(Lsn),
+    /// A segment file is shorter than a segment.
+    #[error("{} is truncated", .0.display())]
+    Truncated(PathBuf),
+}
+
+/// A standby that has stopped replaying and receives no WAL.
+#[derive(Debug, Clone, Copy)]
+pub struct Tail {
+    /// Timeline of the last replayed record.
+    pub timeline: Timeline,
+    /// End of the last replayed record.
+    pub replayed: Lsn,
+    /// `pg_last_wal_receive_lsn()`.
+    pub received: Option<Lsn>,
+    /// Whether this server wrote the timeline as primary. A primary writes whole pages, so its last page can contain records
+    /// that were still being inserted.
+    pub written_here: bool,
+    /// When the machine booted. A power loss can tear the unflushed part of a file that is older.
+    pub booted: SystemTime,
+}
+
+/// When this machine booted; the Unix epoch if that is unknown.
+pub fn boot_time() -> SystemTime {
+    let text = std::fs::read_to_string("/proc/uptime").unwrap_or_default();
+    let seconds = text.split('.').next().and_then(|seconds| seconds.parse().ok());
+    let booted = seconds.and_then(|s| SystemTime::now().checked_sub(Duration::from_secs(s)));
+    booted.unwrap_or(SystemTime::UNIX_EPOCH)
+}
+
+/// Looks for complete WAL records after the end of replay.
+///
+/// # Errors
+/// `wal_dir` cannot be listed.
+pub fn find_damage(
+    wal_dir: &Path,
+    segment_bytes: u64,
+    tail: &Tail,
+) -> Result<Option<Damage>, files::Error> {
+    let reader = Reader::new(wal_dir, segment_bytes, tail)?;
+    let start = tail.replayed.0.max(page_start(tail.replayed.0) + reader.header(tail.replayed.0));
+    let page = reader.page(page_start(start)).unwrap_or_default();
+    let bytes = page.get(offset(start)..).unwrap_or_default();
+    let length = field(bytes, 0).map_or(0, |length| u64::from(u32::from_ne_bytes(length)));
+
+    if let Some(received) = tail.received.filter(|received| received.0 > start) {
+        let is_incomplete = record_end(received).is_none()
+            && length > reader.payload_before(received.0) - reader.payload_before(start);
+        if !is_incomplete {
+            return Ok(Some(Damage::Flushed(received)));
+        }
+    }
+    if let Some(path) = reader.truncated(start / segment_bytes) {
+        return Ok(Some(Damage::Truncated(path)));
+    }
+    // Leftovers in a recycled segment point to a record that is at least one segment older.
+    let has_header = length >= RECORD_HEADER_BYTES as u64
+        && previous(bytes).is_some_and(|prev| prev < start && start - prev < segment_bytes);
+    let end = start + if has_header { length } else { 0 };
+    let may_be_torn = |found: u64| {
+        let lost_sector = found / SECTOR_BYTES - start / SECTOR_BYTES > u64::from(has_header);
+        // PostgreSQL flushes a segment before it writes to the next one.
+        lost_sector
+            && found / segment_bytes <= end / segment_bytes
+            && reader.is_older_than(found / segment_bytes, tail.booted)
+    };
+    let from = if tail.written_here { page_start(start) + PAGE_BYTES } else { start + 8 };
+    if let Some(found) = reader.find_record(start, from, may_be_torn) {
+        return Ok(Some(Damage::LaterRecord(Lsn(found))));
+    }
+    let is_atomic = has_header && (end - 1) / SECTOR_BYTES == start / SECTOR_BYTES;
+    let is_damaged = is_atomic && !tail.written_here && !is_intact_record(bytes);
+    Ok(is_damaged.then_some(Damage::Checksum(Lsn(start))))
+}
+
+/// Reads the segments from the end of replay on.
+struct Reader {
+    segment_bytes: u64,
+    /// The files of each segment number, oldest timeline first.
+    segments: BTreeMap<u64, Vec<PathBuf>>,
+}
+
+impl Reader {
+    fn new(wal_dir: &Path, segment_bytes: u64, tail: &Tail) -> Result<Self, files::Error> {
+        let mut segments: BTreeMap<u64, Vec<PathBuf>> = BTreeMap::new();
+        for segment in wal::segments(wal_dir, segment_bytes)? {
+            if segment.timeline >= tail.timeline
+                && segment.number >= tail.replayed.0 / segment_bytes
+            {
+                let path = wal_dir.join(segment.file_name(segment_bytes));
+                segments.entry(segment.number).or_default().push(path);
+            }
+        }
+        Ok(Self { segment_bytes, segments })
+    }
+
+    /// Size of the header of the page that contains `lsn`.
+    fn header(&self, lsn: u64) -> u64 {
+        if lsn % self.segment_bytes < PAGE_BYTES { FIRST_HEADER_BYTES } else { PAGE_HEADER_BYTES }
+    }
+
+    /// Number of WAL bytes before `lsn`, without page headers.
+    fn payload_before(&self, lsn: u64) -> u64 {
+        let page = page_start(lsn);
+        let headers = page / PAGE_BYTES * PAGE_HEADER_BYTES
+            + page.div_ceil(self.segment_bytes) * (FIRST_HEADER_BYTES - PAGE_HEADER_BYTES);
+        page - headers + (lsn - page).saturating_sub(self.header(lsn))
+    }
+
+    /// The page at `address`, unless it is unwritten, unreadable or left over in a recycled segment.
+    fn page(&self, address: u64) -> Option<Vec<u8>> {
+        let read = |path: &PathBuf| {
+            let mut page = vec![0; PAGE_BYTES as usize];
+            File::open(path).ok()?.read_exact_at(&mut page, address % self.segment_bytes).ok()?;
+            (u64::from_ne_bytes(field(&page, 8)?) == address).then_some(page)
+        };
+        self.segments.get(&(address / self.segment_bytes))?.iter().rev().find_map(read)
+    }
+
+    /// A short file of segment `number` or of the next one, which the last record may reach.
+    fn truncated(&self, number: u64) -> Option<PathBuf> {
+        let is_short =
+            |path: &&PathBuf| path.metadata().is_ok_and(|m| m.len() < self.segment_bytes);
+        let mut newest =
+            self.segments.range(number..=number + 1).filter_map(|(_, paths)| paths.last());
+        newest.find(is_short).cloned()
+    }
+
+    fn is_older_than(&self, number: u64, time: SystemTime) -> bool {
+        let is_older =
+            |path: &PathBuf| path.metadata().and_then(|m| m.modified()).is_ok_and(|at| at < time);
+        self.segments.get(&number).is_some_and(|paths| paths.iter().all(is_older))
+    }
+
+    /// The first intact record from `from` on that was written after the one at `start`. A record for which `skip` holds ends
+    /// the search in its segment.
+    fn find_record(&self, start: u64, from: u64, skip: impl Fn(u64) -> bool) -> Option<u64> {
+        let (mut address, mut unwritten_segments) = (page_start(from), 0);
+        for number in self.segments.keys() {
+            let segment_end = (number + 1) * self.segment_bytes;
+            address = address.max(number * self.segment_bytes);
+            if address >= segment_end {
+                continue;
+            }
+            let mut unwritten_pages = 0;
+            unwritten_segments += 1;
+            while address < segment_end && unwritten_pages < UNWRITTEN_PAGES_MAX {
+                let Some(page) = self.page(address) else {
+                    unwritten_pages += 1;
+                    address += PAGE_BYTES;
+                    continue;
+                };
+                (unwritten_pages, unwritten_segments) = (0, 0);
+                let continued = continuation(&page);
+                let first = (address + self.header(address) + continued).max(from);
+                let is_record = |at: &u64| {
+                    let bytes = page.get(offset(*at)..).unwrap_or_default();
+                    previous(bytes).is_some_and(|prev| (start..*at).contains(&prev))
+                        && is_intact_record(bytes)
+                };
+                match (first.next_multiple_of(8)..address + PAGE_BYTES).step_by(8).find(is_record) {
+                    Some(found) if skip(found) => break,
+                    Some(found) => return Some(found),
+                    None => address += page_start(continued).max(PAGE_BYTES),
+                }
+            }
+            if unwritten_segments >= UNWRITTEN_SEGMENTS_MAX {
+                break;
+            }
+        }
+        None
+    }
+}
+
+fn page_start(lsn: u64) -> u64 {
+    lsn - lsn % PAGE_BYTES
+}
+
+fn offset(lsn: u64) -> usize {
+    (lsn % PAGE_BYTES) as usize
+}
+
+fn field<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
+    bytes.get(at..at + N)?.try_into().ok()
+}
+
+/// `xlp_rem_len`: the bytes of an earlier record that follow the page header.
+fn continuation(page: &[u8]) -> u64 {
+    let continues =
+        field(page, 2).is_some_and(|info| u16::from_ne_bytes(info) & CONTINUES_RECORD != 0);
+    field(page, 16).filter(|_| continues).map_or(0, |length| u32::from_ne_bytes(length).into())
+}
+
+/// `xl_prev` of the record that `bytes` begins with.
+fn previous(bytes: &[u8]) -> Option<u64> {
+    field(bytes, 8).map(u64::from_ne_bytes)
+}
+
+/// Whether `bytes` begins with a whole record whose checksum is correct.
+fn is_intact_record(bytes: &[u8]) -> bool {
+    let check = || {
+        let length = u32::from_ne_bytes(field(bytes, 0)?) as usize;
+        let data = crc32c::crc32c(bytes.get(RECORD_HEADER_BYTES..length)?);
+        Some(crc32c::crc32c_append(data, bytes.get(..20)?) == u32::from_ne_bytes(field(bytes, 20)?))
+    };
+    check().unwrap_or(false)
+}
+
+#[cfg(test)]
+#[path = "wal_tail_test.rs"]
+mod tests;

@@ -1,0 +1,177 @@
+//! Tests of the end-of-WAL check on generated segment files.
+
+use super::*;
+
+const SEGMENT: u64 = 1 << 20;
+
+/// A WAL stream from LSN 0 on.
+#[derive(Default, Clone)]
+struct Wal {
+    bytes: Vec<u8>,
+    previous: u64,
+}
+
+impl Wal {
+    /// WAL that ends near the beginning of its second segment, and that end.
+    fn replayed() -> (Self, u64) {
+        let mut wal = Self::default();
+        wal.append(SEGMENT as usize);
+        let to_next_page = (PAGE_BYTES - wal.append(40) % PAGE_BYTES) as usize;
+        wal.append(to_next_page + 40);
+        let end = wal.append(40);
+        (wal, end)
+    }
+
+    fn begin_page(&mut self, remaining: usize) {
+        let address = self.bytes.len() as u64;
+        if !address.is_multiple_of(PAGE_BYTES) {
+            return;
+        }
+        self.bytes.extend([0; 2]);
+        self.bytes.extend(u16::from(remaining > 0).to_ne_bytes());
+        self.bytes.extend(1_u32.to_ne_bytes());
+        self.bytes.extend(address.to_ne_bytes());
+        self.bytes.extend((remaining as u32).to_ne_bytes());
+        self.bytes.extend(vec![0; if address.is_multiple_of(SEGMENT) { 20 } else { 4 }]);
+    }
+
+    /// Appends a record of `length` bytes and returns its end.
+    fn append(&mut self, length: usize) -> u64 {
+        self.begin_page(0);
+        let start = self.bytes.len() as u64;
+        let mut record = vec![7; length];
+        record[..4].copy_from_slice(&(length as u32).to_ne_bytes());
+        record[8..16].copy_from_slice(&self.previous.to_ne_bytes());
+        let crc = crc32c::crc32c_append(crc32c::crc32c(&record[24..]), &record[..20]);
+        record[20..24].copy_from_slice(&crc.to_ne_bytes());
+        let mut rest = &record[..];
+        while !rest.is_empty() {
+            self.begin_page(rest.len());
+            let fits = rest.len().min(PAGE_BYTES as usize - offset(self.bytes.len() as u64));
+            self.bytes.extend(&rest[..fits]);
+            rest = &rest[fits..];
+        }
+        self.bytes.resize(self.bytes.len().next_multiple_of(8), 0);
+        self.previous = start;
+        self.bytes.len() as u64
+    }
+
+    fn write(&self) -> tempfile::TempDir {
+        let dir = tempfile::tempdir().unwrap();
+        for (number, bytes) in self.bytes.chunks(SEGMENT as usize).enumerate() {
+            std::fs::write(segment(&dir, number as u64), bytes).unwrap();
+            resize(&segment(&dir, number as u64), SEGMENT);
+        }
+        dir
+    }
+}
+
+fn segment(dir: &tempfile::TempDir, number: u64) -> PathBuf {
+    dir.path().join(wal::Segment { timeline: Timeline(1), number }.file_name(SEGMENT))
+}
+
+fn resize(path: &Path, bytes: u64) {
+    File::options().write(true).open(path).unwrap().set_len(bytes).unwrap();
+}
+
+fn tail(replayed: u64, received: Option<u64>) -> Tail {
+    Tail {
+        timeline: Timeline(1),
+        replayed: Lsn(replayed),
+        received: received.map(Lsn),
+        written_here: false,
+        booted: SystemTime::UNIX_EPOCH,
+    }
+}
+
+fn check(dir: &tempfile::TempDir, tail: Tail) -> Option<Damage> {
+    find_damage(dir.path(), SEGMENT, &tail).unwrap()
+}
+
+#[test]
+fn an_incomplete_last_record_is_not_damage() {
+    let (whole, replayed) = Wal::replayed();
+    for received in [None, Some(SEGMENT), Some(replayed)] {
+        assert_eq!(check(&whole.write(), tail(replayed, received)), None);
+    }
+    for length in [9_000, 3 * SEGMENT as usize] {
+        let mut whole = whole.clone();
+        let end = whole.append(length);
+        for cut in [page_start(replayed) + PAGE_BYTES, 2 * SEGMENT, page_start(end)] {
+            let mut wal = whole.clone();
+            let cut = cut.min(page_start(end));
+            wal.bytes.truncate(cut as usize);
+            for received in [None, Some(cut)] {
+                assert_eq!(check(&wal.write(), tail(replayed, received)), None, "{length} {cut}");
+            }
+        }
+    }
+}
+
+#[test]
+fn leftovers_in_a_recycled_segment_are_not_damage() {
+    let mut wal = Wal::default();
+    while wal.append(64) < SEGMENT + 1_000 {}
+    let replayed = wal.bytes.len();
+    wal.bytes.extend_from_within(replayed - SEGMENT as usize..SEGMENT as usize);
+    wal.bytes.extend_from_within(..SEGMENT as usize);
+    assert_eq!(check(&wal.write(), tail(replayed as u64, None)), None);
+}
+
+#[test]
+fn a_damaged_byte_is_found_with_and_without_the_receivers_lsn() {
+    let (mut whole, replayed) = Wal::replayed();
+    let next = whole.append(64);
+    let end = whole.append(40);
+    for at in [0, 2, 8, 20, 40] {
+        let mut wal = whole.clone();
+        wal.bytes[replayed as usize + at] ^= 0x55;
+        let dir = wal.write();
+        assert_eq!(check(&dir, tail(replayed, Some(end))), Some(Damage::Flushed(Lsn(end))));
+        assert_eq!(check(&dir, tail(replayed, None)), Some(Damage::LaterRecord(Lsn(next))));
+        let primary = Tail { written_here: true, ..tail(replayed, None) };
+        assert_eq!(check(&dir, primary), None, "the record may have been half inserted");
+    }
+    whole.bytes[next as usize + 30] ^= 1;
+    assert_eq!(check(&whole.write(), tail(next, None)), Some(Damage::Checksum(Lsn(next))));
+}
+
+#[test]
+fn a_complete_record_before_an_incomplete_one_is_found() {
+    let (mut wal, replayed) = Wal::replayed();
+    wal.append(20_000);
+    let cut = page_start(wal.append(20_000));
+    wal.bytes.truncate(cut as usize);
+    assert_eq!(check(&wal.write(), tail(replayed, Some(cut))), Some(Damage::Flushed(Lsn(cut))));
+}
+
+#[test]
+fn missing_and_truncated_segments_are_found() {
+    let (mut wal, replayed) = Wal::replayed();
+    let next = wal.append(3 * SEGMENT as usize);
+    let end = wal.append(40);
+    let dir = wal.write();
+    resize(&segment(&dir, 2), 100);
+    assert_eq!(check(&dir, tail(replayed, None)), Some(Damage::Truncated(segment(&dir, 2))));
+    std::fs::remove_file(segment(&dir, 2)).unwrap();
+    assert_eq!(check(&dir, tail(replayed, None)), Some(Damage::LaterRecord(Lsn(next))));
+    std::fs::remove_file(segment(&dir, 4)).unwrap();
+    assert_eq!(check(&dir, tail(replayed, Some(end))), Some(Damage::Flushed(Lsn(end))));
+}
+
+#[test]
+fn a_write_torn_by_a_power_loss_is_not_damage() {
+    let (mut wal, replayed) = Wal::replayed();
+    let next = wal.append(2_000);
+    wal.append(40);
+    let lost = replayed.next_multiple_of(SECTOR_BYTES) as usize;
+    wal.bytes[lost..lost + SECTOR_BYTES as usize].fill(0);
+    let rebooted =
+        Tail { booted: SystemTime::now() + Duration::from_secs(60), ..tail(replayed, None) };
+    assert_eq!(check(&wal.write(), rebooted), None);
+    assert_eq!(check(&wal.write(), tail(replayed, None)), Some(Damage::LaterRecord(Lsn(next))));
+    // WAL in the next segment proves that this one was flushed.
+    let later = wal.append(SEGMENT as usize);
+    wal.append(40);
+    assert_eq!(check(&wal.write(), rebooted), Some(Damage::LaterRecord(Lsn(later))));
+}
