@@ -24,10 +24,11 @@ use crate::domain::lineage::Lineage;
 use crate::domain::observation::{ClientSlot, Data, Fencing, StandbyProgress};
 use crate::domain::own::Server;
 use crate::domain::place::{Part, Place};
+use crate::domain::readiness::{Check, Verdict};
 use crate::domain::record::MemberRecord;
 use crate::domain::space::{Aside, Disks};
 use crate::domain::specification::SettingsReport;
-use crate::domain::state::ClusterSpec;
+use crate::domain::state::{ClusterSpec, ClusterState};
 use crate::domain::sync::SyncConfig;
 use crate::domain::types::{BootTime, Epoch, GuardId, Lsn, MemberName, SystemId, Timeline};
 use crate::watch;
@@ -341,6 +342,19 @@ pub struct Survey {
     pub stuck_start: Option<String>,
 }
 
+/// The running server's programs, compared with the installed ones.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Installation {
+    /// Paths of the executable and the libraries that were replaced since the server started.
+    pub replaced: Vec<String>,
+    /// PostgreSQL's error, if it cannot load the WAL receiver's library.
+    pub receiver_error: Option<String>,
+    /// A defect of the installation that a restart would not repair.
+    pub defect: Option<String>,
+    /// The databases that accept connections. They are listed in the same session.
+    pub databases: Vec<String>,
+}
+
 /// Whether a copy of the primary would fit.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CopySpace {
@@ -467,7 +481,7 @@ pub trait Database: Send + Sync + 'static {
         spec: &ClusterSpec,
     ) -> impl Future<Output = Result<Started>> + Send;
 
-    /// The version of the database's programs, such as "15.6"; empty where it is not known.
+    /// The version of the running server, or else of the installed programs, such as "15.6"; empty where it is not known.
     fn version(&self) -> String {
         String::new()
     }
@@ -666,6 +680,23 @@ pub trait Database: Send + Sync + 'static {
 
     /// What the checkpointer does, and whether a checkpoint is overdue by far.
     fn checkpointer(&self) -> impl Future<Output = (Activity, bool)> + Send;
+
+    /// Compares the running server's programs with the installed ones. An error proves nothing.
+    fn check_installation(
+        &self,
+        _standby: bool,
+    ) -> impl Future<Output = Result<Installation>> + Send {
+        async { Ok(Installation::default()) }
+    }
+
+    /// Runs one failover readiness check.
+    fn check_readiness(
+        &self,
+        _check: &Check,
+        _state: &ClusterState,
+    ) -> impl Future<Output = Verdict> + Send {
+        async { Verdict::Unknown }
+    }
 
     /// Every setting that the running PostgreSQL knows.
     fn catalogue(&self) -> impl Future<Output = Result<Catalogue>> + Send {

@@ -32,6 +32,8 @@ pub(super) struct Life {
     pub slots: Vec<ClientSlot>,
     /// On a primary: the first few unlogged tables.
     pub unlogged_tables: Vec<String>,
+    /// Why the standby must restart at once: it cannot stream with the binaries that it runs.
+    pub restart_due: Option<String>,
     /// Whether the primary has to be given up.
     pub hung: bool,
     /// The epoch that the renewer claims.

@@ -12,6 +12,7 @@
 //! - the *failsafe* asks the peers while no controller answers;
 //! - the *fence* kills the process tree at the end of the lease, whatever the worker does;
 //! - the *observer* asks PostgreSQL what it is, the *health check* whether it hangs;
+//! - the *readiness checks* test what a promotion will need;
 //! - the *survey* looks at the file systems;
 //! - the *lookout* knocks at the primary's machine, where a takeover may be early;
 //! - the *upstream watch* asks the standby that a cascaded member streams from;
@@ -30,6 +31,8 @@ mod life;
 mod lookout;
 mod observe;
 mod poll;
+#[cfg(not(quorate_sim))]
+mod readiness;
 mod renew;
 mod report;
 mod shared;
@@ -197,6 +200,9 @@ where
         tasks.push(Box::pin(observe::run::<RT, D, C>(shared.clone())));
         tasks.push(Box::pin(health::run::<RT, D, C>(shared.clone())));
         tasks.push(Box::pin(survey::run::<RT, D, C>(shared.clone())));
+        // The simulator has no binaries, collations or extensions.
+        #[cfg(not(quorate_sim))]
+        tasks.push(Box::pin(readiness::run::<RT, D, C>(shared.clone())));
         tasks.push(Box::pin(upstream::run::<RT, D, C>(shared.clone(), known.clone())));
         if shared.has_hooks() {
             tasks.push(Box::pin(hooks::run::<RT, D, C>(shared.clone())));

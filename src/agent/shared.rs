@@ -491,6 +491,8 @@ impl Inner {
         if let Some((_, by_itself)) = std::mem::take(&mut self.life).ending {
             self.past.crashed = by_itself;
         }
+        // The next server runs the installed binaries. With a stale alarm it would be restarted again.
+        self.alarms.retain(|(code, _), _| *code != AlarmCode::BinariesReplaced);
         self.problems.retain(|concern, _| !OF_LIFE.contains(concern));
         self.process = Process::Down;
     }

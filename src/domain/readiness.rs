@@ -145,6 +145,11 @@ impl Schedule {
         entry.due = now.plus(delay);
     }
 
+    /// Whether this check has an alarm.
+    pub fn fails(&self, check: &Check) -> bool {
+        self.0.get(check).is_some_and(|entry| entry.error.is_some())
+    }
+
     /// The alarms of the checks that fail.
     pub fn alarms(&self) -> Vec<Alarm> {
         let alarm = |(check, entry): (&Check, &Entry)| {

@@ -194,6 +194,13 @@ impl Binaries {
         }
     }
 
+    /// Records the version that a server started from these programs has reported. A minor update
+    /// changes it without any change of the directory.
+    pub fn note_version(&self, full: &str) {
+        let mut chosen = self.chosen.write().unwrap_or_else(PoisonError::into_inner);
+        full.clone_into(&mut chosen.version.full);
+    }
+
     fn chosen(&self) -> Chosen {
         self.chosen.read().unwrap_or_else(PoisonError::into_inner).clone()
     }

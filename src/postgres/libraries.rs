@@ -67,12 +67,7 @@ pub fn missing(
     for (setting, value, plugins) in preloads(parameters) {
         for library in names(value) {
             let places = places(&library, plugins, path, libdir, pgdata);
-            let there = |place: &PathBuf| {
-                let mut with_suffix = place.as_os_str().to_owned();
-                with_suffix.push(SUFFIX);
-                place.is_file() || Path::new(&with_suffix).is_file()
-            };
-            if !places.iter().any(there) {
+            if !places.iter().any(|place| file_at(place).is_some()) {
                 let above = |place: &PathBuf| place.parent().map(Path::to_owned);
                 let looked_in = places.iter().filter_map(above).collect();
                 return Some(Missing { setting: setting.clone(), library, looked_in });
@@ -80,6 +75,17 @@ pub fn missing(
         }
     }
     None
+}
+
+/// The file that `LOAD` would take for `library`. Waits for the disk.
+pub fn find(library: &str, path: &str, libdir: &Path, pgdata: &Path) -> Option<PathBuf> {
+    places(library, false, path, libdir, pgdata).iter().find_map(|place| file_at(place))
+}
+
+fn file_at(place: &Path) -> Option<PathBuf> {
+    let mut with_suffix = place.as_os_str().to_owned();
+    with_suffix.push(SUFFIX);
+    [place.to_owned(), PathBuf::from(with_suffix)].into_iter().find(|file| file.is_file())
 }
 
 /// Where PostgreSQL looks for a library, without the suffix.

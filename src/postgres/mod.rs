@@ -26,6 +26,7 @@
 //!   dry_start  libraries                what a start with other settings would say
 //!   words  logs                         what it gave up with, and whom that blames; the end of its logs
 //!   activity                            what its processes and its disk do
+//!   installation  readiness             replaced binaries; the failover readiness checks
 //!   remote                              questions to another member's server
 //!   replay                              whether a standby gets on with its log
 //!   feedback  manual_edits              slots of members that are away, files changed by hand
@@ -55,6 +56,7 @@ pub mod first_segment;
 pub mod hba;
 pub mod history;
 pub mod initdb;
+pub mod installation;
 pub mod layout;
 pub mod libraries;
 pub mod logins;
@@ -67,6 +69,7 @@ pub mod os_user;
 pub mod outlying;
 pub mod own_files;
 pub mod probe;
+pub mod readiness;
 pub mod remote;
 pub mod replay;
 pub mod replication_conf;

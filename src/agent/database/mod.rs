@@ -19,6 +19,7 @@
 //!   replica  turn_back  copy  initdb, follow, and questions to the primary; rewind, copy
 //!   survey  disk_space        room on disks, and what is kept aside; whether a copy fits
 //!   observe  health           what it is, and whether it works
+//!   readiness                 failover readiness checks, replaced binaries
 //!   upkeep                    what changes slowly, looked after from time to time:
 //!   objects                   roles, databases and extensions that have to exist
 //!   logins                      whether all get in who have to for a failover
@@ -66,6 +67,7 @@ mod observe;
 mod others;
 mod places;
 mod process;
+mod readiness;
 mod record;
 mod repair;
 mod replica;
@@ -92,9 +94,11 @@ use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use super::driver::{
-    Asked, Attached, CopySpace, Database, Emptiness, Error, Examined, Position, Progress, Rewound,
-    RunRole, RunState, Seen, StartMode, Started, Survey, Tree, Unready, Upkeep, UpkeepDuty,
+    Asked, Attached, CopySpace, Database, Emptiness, Error, Examined, Installation, Position,
+    Progress, Rewound, RunRole, RunState, Seen, StartMode, Started, Survey, Tree, Unready, Upkeep,
+    UpkeepDuty,
 };
+
 use super::hooks::Hooks;
 use super::steps::following::Following;
 use super::steps::{Awake, Readying, Walsenders};
@@ -110,8 +114,9 @@ use crate::domain::lineage::Lineage;
 use crate::domain::observation::Data;
 use crate::domain::own::Server;
 use crate::domain::place::{Part, Place};
+use crate::domain::readiness::{Check, Verdict};
 use crate::domain::record::MemberRecord;
-use crate::domain::state::ClusterSpec;
+use crate::domain::state::{ClusterSpec, ClusterState};
 use crate::domain::sync::SyncConfig;
 use crate::domain::types::{BootTime, Epoch, GuardId, Lsn, MemberName, SystemId};
 use crate::postgres::access::{Access, DATABASE};
@@ -238,6 +243,8 @@ struct Life {
     taken_over: Option<RunRole>,
     /// Slots of the other members.
     slots: super::steps::slots::Watch,
+    /// State of the readiness checks.
+    readiness: readiness::Cache,
     /// Slots of others.
     others: others::Watch,
     /// Whether PostgreSQL would start again.
@@ -488,6 +495,14 @@ impl Database for PgDatabase {
 
     fn version(&self) -> String {
         self.binaries.version().full
+    }
+
+    async fn check_installation(&self, standby: bool) -> Result<Installation> {
+        Box::pin(self.check_installation(standby)).await
+    }
+
+    async fn check_readiness(&self, check: &Check, state: &ClusterState) -> Verdict {
+        Box::pin(self.check_readiness(check, state)).await
     }
 
     fn hooks(&self) -> Arc<dyn Hooks> {

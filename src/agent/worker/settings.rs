@@ -5,6 +5,7 @@ use crate::agent::driver::Database;
 use crate::clock::Clock;
 use crate::domain::alarm::NoticeCode;
 use crate::domain::specification::SettingsReport;
+use crate::domain::state::ClusterState;
 use crate::runtime::Runtime;
 use crate::session::Transport;
 
@@ -14,6 +15,18 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         if changed {
             self.shared.update(|inner| inner.life.settings = settings);
         }
+    }
+
+    /// Restarts a standby that cannot stream until it runs the installed binaries.
+    pub(super) async fn restart_if_due(&mut self, state: &ClusterState) -> Option<Pause> {
+        let why = self.shared.lock().life.restart_due.take()?;
+        if state.paused.is_some() || self.shared.clock.now() < self.restart_at {
+            return None;
+        }
+        self.restart_at = self.shared.clock.now().plus(UPKEEP_EVERY);
+        self.shared.notice(NoticeCode::Restarted, why);
+        let outcome = self.stop_server().await;
+        Some(self.after(outcome))
     }
 
     /// Starts a standby anew: it is stopped here, and then found to be down.

@@ -38,6 +38,9 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             (inner.process.clone(), inner.record.data, inner.life.seen.clone())
         };
         if let (Desired::Follow(duty), Process::Following { .. }) = (&wanted, &process) {
+            if let Some(pause) = self.restart_if_due(state).await {
+                return pause;
+            }
             if let DataMark::Copied { source, until } = mark
                 && let Err(error) = self.prove_copy(duty, source, until, seen.as_ref()).await
             {

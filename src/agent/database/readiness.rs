@@ -1,0 +1,189 @@
+//! Runs the failover readiness checks against the member's PostgreSQL.
+//!
+//! Each check uses a session of its own and closes it at once, so that `DROP DATABASE` and
+//! `CREATE DATABASE`, which wait five seconds for other sessions, do not notice it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use super::error::{self, Result};
+use super::{PgDatabase, blocking, lock};
+use crate::agent::driver::{Error, Installation};
+use crate::agent::steps::following::ASK;
+use crate::domain::readiness::{Check, Verdict};
+use crate::domain::state::ClusterState;
+use crate::postgres::binaries::Binaries;
+use crate::postgres::installation::{self, Fingerprint, WAL_RECEIVER_LIBRARY, is_server};
+use crate::postgres::readiness::{self, Library, WRITE_CHECK_FILE, lasting_error};
+use crate::postgres::sql::Session;
+use crate::postgres::{connect, files};
+
+const STATEMENT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The state of the checks for one run of PostgreSQL.
+#[derive(Default)]
+pub(super) struct Cache {
+    libdir: Option<PathBuf>,
+    /// The executable and the WAL receiver's library as they were at the first check.
+    original: BTreeMap<PathBuf, Option<Fingerprint>>,
+    /// Extension libraries that were loaded successfully, and need not be again until they change.
+    loaded: BTreeMap<PathBuf, Fingerprint>,
+}
+
+impl PgDatabase {
+    /// See [`crate::agent::driver::Database::check_installation`].
+    pub(super) async fn check_installation(&self, standby: bool) -> Result<Installation> {
+        self.running()?;
+        let mut session = Session::new(self.target(), STATEMENT_TIMEOUT);
+        let running = installation::running(&mut session).await.map_err(error::sql)?;
+        self.binaries.note_version(&running.version);
+        let paths = [self.binaries.program("postgres"), running.libdir.join(WAL_RECEIVER_LIBRARY)];
+        let read = move || paths.map(|path| (Fingerprint::of(&path), path));
+        let on_disk = blocking(read).await?;
+        let mut replaced: BTreeSet<PathBuf> = running.unlinked;
+        {
+            let cache = &mut lock(&self.memory).life.readiness;
+            cache.libdir = Some(running.libdir);
+            for (found, path) in on_disk {
+                let Ok(found) = found else { continue };
+                if *cache.original.entry(path.clone()).or_insert_with(|| found.clone()) != found {
+                    replaced.insert(path);
+                }
+            }
+        }
+        let databases = readiness::databases(&mut session).await.map_err(error::sql)?;
+        let mut receiver_error = None;
+        if standby && let Err(failed) = installation::load_wal_receiver(&mut session).await {
+            let message = lasting_error(&failed).map(str::to_owned);
+            receiver_error = Some(message.ok_or_else(|| error::sql(failed))?);
+        }
+        drop(session);
+        let defect = match &receiver_error {
+            // The same executable would fail to load it again.
+            Some(error) if !replaced.iter().any(|path| is_server(path)) => {
+                Some(format!("a new WAL receiver cannot start: {error}"))
+            }
+            _ if replaced.is_empty() => None,
+            _ => self.installed_server_error().await?,
+        };
+        let replaced = replaced.iter().map(|path| path.display().to_string()).collect();
+        Ok(Installation { replaced, receiver_error, defect, databases })
+    }
+
+    /// Why the installed programs could not replace the running ones.
+    async fn installed_server_error(&self) -> Result<Option<String>> {
+        use crate::postgres::{binaries, os_user};
+        let (dir, major) = (self.binaries.dir(), self.binaries.major());
+        match Binaries::check(&dir, Some(major), &self.user).await {
+            Ok(_) => Ok(None),
+            Err(binaries::Error::Run(slow @ os_user::Error::Deadline { .. })) => {
+                Err(Error::NotReady(slow.to_string()))
+            }
+            Err(error) => Ok(Some(format!("the installed PostgreSQL would not start: {error}"))),
+        }
+    }
+
+    /// See [`crate::agent::driver::Database::check_readiness`].
+    pub(super) async fn check_readiness(&self, check: &Check, state: &ClusterState) -> Verdict {
+        match check {
+            Check::Replay if lock(&self.memory).life.server.paused => Verdict::Failed(
+                "WAL replay is paused; resume it with SELECT pg_wal_replay_resume()".to_owned(),
+            ),
+            Check::Replay => Verdict::Passed,
+            Check::Write => verdict("PostgreSQL cannot write a file", self.write_files().await),
+            Check::Replication(peer) => match state.members.get(peer) {
+                Some(member) => match self.connect_to_peer(&member.address).await {
+                    Verdict::Failed(error) => Verdict::Failed(format!(
+                        "cannot open a replication connection to {peer}: {error}"
+                    )),
+                    other => other,
+                },
+                None => Verdict::Unknown,
+            },
+            Check::Database(name) => {
+                verdict(&format!("database \"{name}\""), self.database_defect(name).await)
+            }
+        }
+    }
+
+    async fn write_files(&self) -> Defect {
+        let mut session = Session::new(self.target(), STATEMENT_TIMEOUT);
+        for dir in [self.settings.layout.pgdata.clone(), self.settings.layout.wal_dir()] {
+            let path = dir.join(WRITE_CHECK_FILE);
+            let written = readiness::write_file(&mut session, &path).await;
+            // After a timeout the disk may hang. The next check overwrites the file.
+            if !written.as_ref().is_err_and(connect::Error::is_unknown) {
+                let _ = blocking(move || files::remove_if_exists(&path)).await;
+            }
+            written?;
+        }
+        Ok(None)
+    }
+
+    async fn connect_to_peer(&self, address: &str) -> Verdict {
+        let user = self.settings.keyring.logins.now().replication.user().to_owned();
+        let Ok(peer) = self.source(address, &user).await else { return Verdict::Unknown };
+        let verdict = readiness::connect_for_replication(&self.binaries, &self.user, &peer).await;
+        if matches!(verdict, Verdict::Failed(_))
+            && let Ok(remote) = self.remote(address)
+        {
+            // While the secret is being changed, this switches to the password that the peer knows.
+            let _ = self.heard(&remote, remote.place(ASK).await).await;
+        }
+        verdict
+    }
+
+    async fn database_defect(&self, name: &str) -> Defect {
+        let mut session = Session::new(self.target().within(name), STATEMENT_TIMEOUT);
+        let major = self.binaries.major();
+        if let Some(defect) = readiness::collation_mismatch(&mut session, major).await? {
+            return Ok(Some(defect));
+        }
+        for library in readiness::libraries(&mut session).await? {
+            if let Some(defect) = self.library_defect(&mut session, library).await? {
+                return Ok(Some(defect));
+            }
+        }
+        readiness::missing_extension(&mut session).await
+    }
+
+    async fn library_defect(&self, session: &mut Session, library: Library) -> Defect {
+        let Some(libdir) = lock(&self.memory).life.readiness.libdir.clone() else {
+            return Err(connect::Error::Lost("the server was restarted".to_owned()));
+        };
+        let (pgdata, wanted) = (self.settings.layout.pgdata.clone(), library.clone());
+        let find = move || {
+            let file = wanted.file(&libdir, &pgdata)?;
+            Some((Fingerprint::of(&file).ok()??, file))
+        };
+        let found = blocking(find).await.map_err(|e| connect::Error::Lost(e.to_string()))?;
+        if let Some((fingerprint, file)) = &found {
+            let memory = lock(&self.memory);
+            // Loading runs the library's code, which is not worth the risk on a primary.
+            let is_primary = memory.life.known.primary;
+            if is_primary || memory.life.readiness.loaded.get(file) == Some(fingerprint) {
+                return Ok(None);
+            }
+        }
+        let defect = readiness::load(session, &library).await?;
+        if let (None, Some((fingerprint, file))) = (&defect, found) {
+            lock(&self.memory).life.readiness.loaded.insert(file, fingerprint);
+        }
+        Ok(defect)
+    }
+}
+
+/// The description of a defect, if one was found.
+type Defect = std::result::Result<Option<String>, connect::Error>;
+
+fn verdict(subject: &str, found: Defect) -> Verdict {
+    match found {
+        Ok(None) => Verdict::Passed,
+        Ok(Some(defect)) => Verdict::Failed(format!("{subject}: {defect}")),
+        Err(error) => match lasting_error(&error) {
+            Some(message) => Verdict::Failed(format!("{subject}: {message}")),
+            None => Verdict::Unknown,
+        },
+    }
+}

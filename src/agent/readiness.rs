@@ -1,0 +1,203 @@
+//! Runs the failover readiness checks of a member, and turns their results into alarms.
+//!
+//! Nothing runs while the member is sealed or being promoted: the alarms from before the failover
+//! stay, and the leader ranks the candidates by them.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::driver::{Database, Installation, Seen};
+use super::shared::Shared;
+use crate::clock::Clock;
+use crate::domain::alarm::{Alarm, AlarmCode};
+use crate::domain::health::HEALTH_ALARMS;
+use crate::domain::readiness::{Check, INSTALLATION, RECHECK_DELAY, Schedule, Verdict};
+use crate::domain::reconcile::Process;
+use crate::domain::state::ClusterState;
+use crate::domain::types::{BootTime, GuardId, MemberName};
+use crate::runtime::{self, Runtime};
+use crate::watch;
+
+const TICK: Duration = Duration::from_millis(500);
+const INSTALLATION_INTERVAL: Duration = Duration::from_secs(10);
+/// Interval after a timeout: on a hung disk, every check would leave another backend behind.
+const INSTALLATION_BACKOFF: Duration = Duration::from_secs(60);
+/// Deadline of one check with all its statements.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
+/// A standby that cannot stream from an open primary waits this long before it restarts. If the primary
+/// has failed, the standby is sealed before that.
+const STREAM_TIMEOUT: Duration = Duration::from_secs(5);
+/// A peer is tested only if the leader has heard from it this recently, in milliseconds.
+const PEER_SILENCE_MS_MAX: u64 = 3_000;
+/// Number of replaced files that an alarm names.
+const FILES_NAMED: usize = 2;
+
+pub(super) async fn run<RT: Runtime, D: Database, C: Clock>(shared: Arc<Shared<D, C>>) {
+    // Two loops, so that a slow peer or database never delays an urgent restart.
+    let confirmed = watch::Sender::new(None);
+    let results = confirmed.subscribe();
+    runtime::first_of(vec![
+        Box::pin(watch_installation::<RT, D, C>(&shared, confirmed)),
+        Box::pin(run_checks::<RT, D, C>(&shared, results)),
+    ])
+    .await;
+}
+
+/// A server that answers, as an open primary or as a standby that follows one.
+struct Server {
+    guard: GuardId,
+    is_standby: bool,
+    /// Whether it is a standby that does not stream.
+    is_disconnected: bool,
+}
+
+fn server<D: Database, C: Clock>(shared: &Shared<D, C>) -> Option<Server> {
+    let inner = shared.lock();
+    // A server that hangs or is out of connections needs no further sessions.
+    if inner.alarms.keys().any(|(code, _)| HEALTH_ALARMS.contains(code)) {
+        return None;
+    }
+    let (is_standby, is_disconnected) = match (&inner.process, inner.life.seen.as_ref()?) {
+        (Process::Following { .. }, Seen::Standby { streaming, .. }) => (true, streaming.is_none()),
+        (Process::Primary { writes_open: true, .. }, Seen::Primary { .. }) => (false, false),
+        _ => return None,
+    };
+    Some(Server { guard: inner.life.guard.clone()?, is_standby, is_disconnected })
+}
+
+async fn watch_installation<RT: Runtime, D: Database, C: Clock>(
+    shared: &Shared<D, C>,
+    confirmed: watch::Sender<Option<Installation>>,
+) {
+    let (mut guard, mut previous) = (None, Installation::default());
+    let (mut due, mut disconnected_since) = (BootTime::default(), None);
+    loop {
+        RT::sleep(TICK).await;
+        let (Some(server), Some(state)) = (server(shared), shared.state()) else {
+            disconnected_since = None;
+            continue;
+        };
+        let now = shared.clock.now();
+        if guard.as_ref() != Some(&server.guard) {
+            (guard, previous, due) = (Some(server.guard.clone()), Installation::default(), now);
+        }
+        // A WAL receiver that does not start must not wait for the next regular check.
+        let since = disconnected_since.unwrap_or(now);
+        if server.is_disconnected && disconnected_since.is_none() {
+            due = due.min(now.plus(TICK));
+        }
+        disconnected_since = server.is_disconnected.then_some(since);
+        if now < due {
+            continue;
+        }
+        let work = shared.database.check_installation(server.is_standby);
+        let Ok(Ok(found)) = RT::timeout(CHECK_TIMEOUT, work).await else {
+            let was_slow = shared.clock.now().since(now) >= STREAM_TIMEOUT;
+            let delay = if was_slow { INSTALLATION_BACKOFF } else { INSTALLATION_INTERVAL };
+            due = shared.clock.now().plus(delay);
+            continue;
+        };
+        let awaited = state.active_primary().is_none();
+        let stuck = now.since(since) >= STREAM_TIMEOUT;
+        let urgent = match found.receiver_error {
+            Some(_) => awaited || stuck,
+            None => awaited && stuck,
+        };
+        // A package manager may be in the middle of its work: only a result seen twice is reported.
+        let is_stable = (&found.replaced, &found.defect) == (&previous.replaced, &previous.defect);
+        let alarm = replaced_alarm(&found);
+        {
+            let mut inner = shared.lock();
+            if inner.life.guard != guard {
+                continue;
+            }
+            let restart = alarm.as_ref().filter(|_| server.is_disconnected && urgent);
+            inner.life.restart_due = restart.map(|alarm| alarm.text.clone());
+            if inner.life.restart_due.is_some() {
+                shared.wake.notify_one();
+            }
+        }
+        if is_stable {
+            shared.set_alarms(&[AlarmCode::BinariesReplaced], alarm.into_iter().collect());
+            confirmed.send_replace(Some(found.clone()));
+        }
+        let soon = !is_stable || (server.is_disconnected && !found.replaced.is_empty());
+        due = shared.clock.now().plus(if soon { RECHECK_DELAY } else { INSTALLATION_INTERVAL });
+        previous = found;
+    }
+}
+
+/// The alarm about replaced files, if a restart would help.
+fn replaced_alarm(found: &Installation) -> Option<Alarm> {
+    if found.replaced.is_empty() || found.defect.is_some() {
+        return None;
+    }
+    let named: Vec<&str> = found.replaced.iter().take(FILES_NAMED).map(String::as_str).collect();
+    let mut text = format!("PostgreSQL needs a restart: {}", named.join(", "));
+    if found.replaced.len() > FILES_NAMED {
+        text.push_str(&format!(" and {} more", found.replaced.len() - FILES_NAMED));
+    }
+    text.push_str(" replaced on disk since it started");
+    if let Some(error) = &found.receiver_error {
+        text.push_str(&format!("; a new WAL receiver cannot start: {error}"));
+    }
+    Some(Alarm::new(AlarmCode::BinariesReplaced, text))
+}
+
+async fn run_checks<RT: Runtime, D: Database, C: Clock>(
+    shared: &Shared<D, C>,
+    installation: watch::Receiver<Option<Installation>>,
+) {
+    let mut schedule = Schedule::default();
+    let mut planned_at = BootTime::default();
+    loop {
+        RT::sleep(TICK).await;
+        let (Some(server), Some(state)) = (server(shared), shared.state()) else { continue };
+        if state.active_primary().is_none() || state.operation.is_some() {
+            continue;
+        }
+        let now = shared.clock.now();
+        if now.since(planned_at) >= RECHECK_DELAY {
+            let found = installation.borrow().clone().unwrap_or_default();
+            let mut checks: BTreeSet<_> =
+                found.databases.into_iter().map(Check::Database).collect();
+            if server.is_standby {
+                checks.extend([Check::Replay, Check::Write]);
+                checks.extend(replication_checks(shared, &state, &schedule));
+            }
+            schedule.set_checks(checks);
+            planned_at = now;
+        }
+        if let Some(check) = schedule.next(now).cloned() {
+            let work = shared.database.check_readiness(&check, &state);
+            let verdict = RT::timeout(CHECK_TIMEOUT, work).await.unwrap_or(Verdict::Unknown);
+            schedule.record(&check, verdict, shared.clock.now());
+        }
+        let defect = installation.borrow().as_ref().and_then(|found| found.defect.clone());
+        let mut alarms = schedule.alarms();
+        alarms
+            .extend(defect.map(|text| Alarm::about(AlarmCode::ReadinessCheck, INSTALLATION, text)));
+        shared.set_alarms(&[AlarmCode::ReadinessCheck], alarms);
+    }
+}
+
+/// One check for each running peer that may be primary after a failover.
+fn replication_checks<D: Database, C: Clock>(
+    shared: &Shared<D, C>,
+    state: &ClusterState,
+    schedule: &Schedule,
+) -> Vec<Check> {
+    let own = &shared.member.name;
+    let snapshot = shared.known.get();
+    let Some(presence) = snapshot.presence.get(&shared.member.cluster) else { return Vec::new() };
+    let may_lead = |name: &MemberName| state.members.get(name).is_some_and(|m| m.may_lead());
+    let running = presence.iter().filter(|(name, peer)| {
+        // A peer stops streaming when the primary fails, which is when a known failure matters.
+        let streams = peer.position.is_some();
+        let runs = streams || schedule.fails(&Check::Replication((*name).clone()));
+        let is_heard = peer.silent_ms <= PEER_SILENCE_MS_MAX;
+        runs && is_heard && *name != own && may_lead(name) && may_lead(own)
+    });
+    running.map(|(name, _)| Check::Replication(name.clone())).collect()
+}

@@ -1,0 +1,222 @@
+//! The statements and commands of the failover readiness checks.
+//!
+//! None of them causes an error on a healthy server, so they leave nothing in its log.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use super::basebackup::Source;
+use super::binaries::Binaries;
+use super::connect::{Error, literal};
+use super::os_user::{Command, OsUser};
+use super::sql::Session;
+use crate::domain::readiness::Verdict;
+
+/// Name of the file that the write check creates. `pg_basebackup` and `pg_rewind` skip this prefix.
+pub const WRITE_CHECK_FILE: &str = "pgsql_tmp.quorate";
+/// `application_name` of the replication check. No member can have it as its name.
+const APPLICATION_NAME: &str = "quorate readiness";
+/// Longer than the `connect_timeout` of a [`Source`].
+const REPLICATION_TIMEOUT: Duration = Duration::from_secs(7);
+
+/// A `datconnlimit` of -2 marks a database that is being dropped. MULE_INTERNAL has no conversion to
+/// the UTF8 of our sessions.
+const DATABASES: &str = "\
+SELECT datname FROM pg_database
+WHERE datallowconn AND datconnlimit <> -2 AND pg_encoding_to_char(encoding) <> 'MULE_INTERNAL'";
+
+const DEFAULT_COLLATION: &str = "\
+SELECT datcollversion AS recorded, pg_database_collation_actual_version(oid) AS actual
+FROM pg_database WHERE datname = current_database() AND datcollversion IS NOT NULL";
+
+/// `initdb` imports hundreds of collations. Only those that an object depends on matter.
+const USED_COLLATIONS: &str = "\
+SELECT collname, collversion AS recorded, pg_collation_actual_version(oid) AS actual
+FROM pg_collation WHERE collprovider <> 'd' AND oid IN
+ (SELECT refobjid FROM pg_depend WHERE refclassid = 'pg_collation'::regclass)
+ORDER BY oid";
+
+const EXTENSIONS: &str = "\
+SELECT e.extname, e.extversion, a.name IS NOT NULL AS available, a.default_version
+FROM pg_extension e LEFT JOIN pg_available_extensions() a ON a.name = e.extname
+WHERE e.oid >= 16384 ORDER BY e.oid";
+
+const LIBRARIES: &str = "\
+SELECT DISTINCT probin, current_setting('dynamic_library_path') AS path
+FROM pg_proc WHERE oid >= 16384 AND probin IS NOT NULL
+ AND prolang = (SELECT oid FROM pg_language WHERE lanname = 'c') ORDER BY probin";
+
+/// The server's message, unless the error is a timeout, a conflict with recovery, a shortage of
+/// connections or memory, a dropped database, or about our own login.
+pub fn lasting_error(error: &Error) -> Option<&str> {
+    const TRANSIENT: [&str; 8] = ["08", "28", "3D", "40", "532", "533", "55", "57"];
+    match error {
+        Error::Server { code, message } if !TRANSIENT.iter().any(|c| code.starts_with(c)) => {
+            Some(message)
+        }
+        _ => None,
+    }
+}
+
+/// Lists the databases that accept connections.
+pub async fn databases(session: &mut Session) -> Result<Vec<String>, Error> {
+    let rows = session.query(DATABASES).await?;
+    rows.iter().map(|row| Ok(row.text("datname")?.to_owned())).collect()
+}
+
+/// Has the server write a page to `path`, with its own permissions and quota. The caller removes it.
+pub async fn write_file(session: &mut Session, path: &Path) -> Result<(), Error> {
+    let path = literal(&path.to_string_lossy());
+    session.query(&format!("COPY (SELECT repeat('x', 8191)) TO {path}")).await.map(drop)
+}
+
+/// Describes the first collation of the session's database whose version is not the recorded one.
+pub async fn collation_mismatch(
+    session: &mut Session,
+    major: u32,
+) -> Result<Option<String>, Error> {
+    let mut collations = Vec::new();
+    if major >= 15 {
+        let rows = session.query(DEFAULT_COLLATION).await?;
+        collations.extend(rows.into_iter().map(|row| ("the default collation".to_owned(), row)));
+    }
+    for row in session.query(USED_COLLATIONS).await? {
+        collations.push((format!("collation \"{}\"", row.text("collname")?), row));
+    }
+    for (name, row) in collations {
+        let actual = row.optional("actual")?.unwrap_or("none");
+        if let Some(recorded) = row.optional("recorded")?.filter(|recorded| *recorded != actual) {
+            return Ok(Some(format!(
+                "collation version mismatch: {name} was created using version {recorded}, but the \
+                 operating system provides version {actual}"
+            )));
+        }
+    }
+    Ok(None)
+}
+
+/// Describes the first extension of the session's database whose files are missing or too old.
+pub async fn missing_extension(session: &mut Session) -> Result<Option<String>, Error> {
+    for row in session.query(EXTENSIONS).await? {
+        let (name, installed) = (row.text("extname")?, row.text("extversion")?);
+        if !row.flag("available")? {
+            return Ok(Some(format!("extension \"{name}\" is not available: no control file")));
+        }
+        if let Some(files) = row.optional("default_version")?.filter(|v| is_older(v, installed)) {
+            return Ok(Some(format!(
+                "extension \"{name}\" has version {installed}, but its files are of version {files}"
+            )));
+        }
+    }
+    Ok(None)
+}
+
+/// Extension versions are free text: only dotted numbers can be compared.
+fn is_older(version: &str, other: &str) -> bool {
+    let numbers = |text: &str| -> Option<Vec<u64>> {
+        text.split('.').map(|part| part.parse().ok()).collect()
+    };
+    numbers(version).zip(numbers(other)).is_some_and(|(version, other)| version < other)
+}
+
+/// A library that functions of a database are defined in.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Library {
+    /// Its name in `pg_proc.probin`.
+    pub name: String,
+    /// The session's `dynamic_library_path`.
+    search_path: String,
+}
+
+impl Library {
+    /// The file that PostgreSQL would load. Waits for the disk.
+    pub fn file(&self, libdir: &Path, pgdata: &Path) -> Option<PathBuf> {
+        let find = |name: &str| super::libraries::find(name, &self.search_path, libdir, pgdata);
+        // PostgreSQL 18 searches the path for "$libdir/name" as well.
+        find(&self.name).or_else(|| find(self.name.strip_prefix("$libdir/")?))
+    }
+}
+
+/// Lists the libraries of the C functions that were created in the session's database.
+pub async fn libraries(session: &mut Session) -> Result<Vec<Library>, Error> {
+    let mut found = Vec::new();
+    for row in session.query(LIBRARIES).await? {
+        let (name, search_path) = (row.text("probin")?.to_owned(), row.text("path")?.to_owned());
+        found.push(Library { name, search_path });
+    }
+    Ok(found)
+}
+
+/// Loads a library, and returns the server's message if the file is missing or cannot be linked. An
+/// error that the library itself raises proves that it is there.
+pub async fn load(session: &mut Session, library: &Library) -> Result<Option<String>, Error> {
+    const UNUSABLE: [&str; 3] =
+        ["could not access file", "could not load library", "incompatible library"];
+    let Err(error) = session.query(&format!("LOAD {}", literal(&library.name))).await else {
+        return Ok(None);
+    };
+    match error {
+        Error::Server { message, .. } if UNUSABLE.iter().any(|t| message.starts_with(t)) => {
+            Ok(Some(message))
+        }
+        Error::Server { code, .. } if !code.starts_with("57") => Ok(None),
+        error => Err(error),
+    }
+}
+
+/// Opens a replication connection with libpq, the password file and the user of the WAL receiver.
+pub async fn connect_for_replication(binaries: &Binaries, user: &OsUser, peer: &Source) -> Verdict {
+    let conninfo = format!("{} replication=true", peer.conninfo(None, APPLICATION_NAME));
+    let psql = Command::new(&binaries.program("psql"), user, REPLICATION_TIMEOUT);
+    let arguments = ["--no-psqlrc", "--no-password", "--command=IDENTIFY_SYSTEM", "--dbname"];
+    match psql.args(arguments).arg(conninfo).run().await {
+        Ok(output) if output.success => Verdict::Passed,
+        Ok(output) => replication_verdict(&output.stderr),
+        Err(_) => Verdict::Unknown,
+    }
+}
+
+fn replication_verdict(stderr: &str) -> Verdict {
+    const TRANSIENT: [&str; 5] = [
+        "timeout expired",
+        "timed out",
+        "the database system is",
+        "terminating connection",
+        "closed the connection unexpectedly",
+    ];
+    let first = stderr.lines().next().unwrap_or_default();
+    // Anything else is about psql itself, such as a missing library of its own.
+    match first.strip_prefix("psql: error: ") {
+        Some(error) if !TRANSIENT.iter().any(|text| stderr.contains(text)) => {
+            Verdict::Failed(error.to_owned())
+        }
+        _ => Verdict::Unknown,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn timeouts_and_restarts_are_not_failures() {
+        let said = |text| replication_verdict(&format!("psql: error: connection failed: {text}\n"));
+        assert_eq!(said("timeout expired"), Verdict::Unknown);
+        assert_eq!(said("FATAL:  the database system is shutting down"), Verdict::Unknown);
+        assert!(matches!(said("FATAL:  no pg_hba.conf entry"), Verdict::Failed(_)));
+        let server = |code: &str| Error::Server { code: code.into(), message: "m".into() };
+        for code in ["57014", "40001", "3D000", "53300", "55P03"] {
+            assert_eq!(lasting_error(&server(code)), None, "{code}");
+        }
+        for code in ["53100", "0A000", "42501", "XX000"] {
+            assert_eq!(lasting_error(&server(code)), Some("m"), "{code}");
+        }
+        assert_eq!(lasting_error(&Error::Deadline(Duration::ZERO)), None);
+    }
+
+    #[test]
+    fn only_numeric_versions_are_compared() {
+        assert!(is_older("1.9", "1.10"));
+        assert!(!is_older("1.10", "1.9") && !is_older("1.4", "1.4") && !is_older("1.0", "2.0dev"));
+    }
+}
