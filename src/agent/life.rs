@@ -6,7 +6,6 @@ use crate::domain::alarm::NoticeCode;
 use crate::domain::lease::HolderLease;
 use crate::domain::lineage::Lineage;
 use crate::domain::observation::{AbandonedCopy, ClientSlot, Fencing, Reloaded, Restored, Service};
-use crate::domain::observation::{ClientSlot, Fencing, Reloaded, Restored, Service};
 use crate::domain::place::Reached;
 use crate::domain::specification::SettingsReport;
 use crate::domain::types::{BootTime, Epoch, GuardId, Lsn};
