@@ -67,6 +67,8 @@ pub enum Needs {
     Openings,
     /// Takeovers that do not wait for a lease.
     Early,
+    /// Damaged WAL, reverted members and cloned standbys.
+    Witnesses,
     /// More at the right moment than is ever drawn: the plan of its name in `directed/`, with one seed after the other.
     Directed,
 }
@@ -573,6 +575,31 @@ pub const CASES: &[Case] = &[
          on disk.",
     )
     .with(Needs::Losses),
+    // ---- two witnesses of one fact ----
+    case(
+        Mutant::UnreadableWalCounts,
+        Finder::Kept,
+        World::Fast,
+        "One standby acknowledges commits, and one of their records is damaged on its disk. The primary \
+         and the leader crash, and the new leader takes the end of replay for all that was flushed.",
+    )
+    .with(Needs::Witnesses),
+    case(
+        Mutant::RegressedCounts,
+        Finder::Kept,
+        World::Fast,
+        "One standby acknowledges commits, and is reverted to a snapshot together with its record. The \
+         primary crashes, and the reverted standby completes the read quorum.",
+    )
+    .with(Needs::Witnesses),
+    case(
+        Mutant::CloneCounts,
+        Finder::Kept,
+        World::Fast,
+        "A clone holds a member's slot for a long time, and is the only one to acknowledge some commits. \
+         The primary and the leader crash, and the member completes the read quorum without them.",
+    )
+    .with(Needs::Witnesses),
 ];
 
 /// Rules that are kept twice: without one of them the other still holds in a simulation, so no

@@ -1,31 +1,11 @@
 //! A member counts in a quorum only if it still has the WAL that was acknowledged in its name.
 
-use std::os::unix::fs::{FileExt, MetadataExt};
-use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::{Command, Stdio};
 
-use crate::support::{Cluster, Conn, HEAL, Node, Options, postgres_program, until};
+use crate::support::nemesis::witnesses::{copy_directory, damage_wal, postgres_on_copy};
+use crate::support::{Cluster, Conn, HEAL, Options, until};
 
 const MARKER: &str = "THE-FIRST-ROW";
-
-/// Changes one byte of the WAL record that contains [`MARKER`].
-fn damage_marked_record(node: &Node) {
-    for entry in std::fs::read_dir(node.data_dir().join("pg_wal")).expect("pg_wal") {
-        let path = entry.expect("an entry").path();
-        let content = std::fs::read(&path).unwrap_or_default();
-        // A page header can split one copy of the marker; the row has several.
-        if let Some(at) = content.windows(MARKER.len()).position(|w| w == MARKER.as_bytes()) {
-            let file = std::fs::OpenOptions::new().write(true).open(&path).expect("a segment");
-            return file.write_all_at(b"X", at as u64).expect("one byte");
-        }
-    }
-    panic!("{} does not have the record", node.member);
-}
-
-fn copy_directory(from: &Path, to: &Path) {
-    assert!(Command::new("cp").arg("-a").arg(from).arg(to).status().expect("cp").success());
-}
 
 async fn await_explanation(cluster: &Cluster, text: &str) {
     until(&format!("explain says {text:?}"), HEAL, || async {
@@ -58,7 +38,7 @@ async fn a_failover_waits_when_acknowledged_wal_is_unreadable() {
     // With two of three nodes down, the next leader has never heard any of these LSNs.
     primary.kill_everything().await;
     damaged.kill_everything().await;
-    damage_marked_record(damaged);
+    assert!(damage_wal(damaged, MARKER));
     damaged.start();
     behind.start();
     await_explanation(&cluster, "cannot be replayed").await;
@@ -73,13 +53,7 @@ async fn a_failover_waits_when_acknowledged_wal_is_unreadable() {
 /// Starts PostgreSQL on a copied data directory, as somebody would for a test. The cluster kills it when it is dropped.
 #[allow(clippy::zombie_processes)]
 async fn start_copy(data: &Path) -> Conn {
-    let owner = std::fs::metadata(data).expect("a copy");
-    let _ = std::fs::remove_file(data.join("postmaster.pid"));
-    let mut command = Command::new(postgres_program("postgres"));
-    command.arg("-D").arg(data).arg("-k").arg(data).args(["-p", "5599", "-c", "listen_addresses="]);
-    command.args(["-c", "logging_collector=off"]).current_dir(data);
-    command.uid(owner.uid()).gid(owner.gid()).stdin(Stdio::null()).stderr(Stdio::null());
-    command.spawn().expect("postgres");
+    postgres_on_copy(data).spawn().expect("postgres");
     let mut config = tokio_postgres::Config::new();
     config.host_path(data).port(5599).user("postgres").dbname("postgres");
     config.password(crate::support::SUPERUSER_PASSWORD);
@@ -96,7 +70,7 @@ async fn a_copy_of_a_standby_does_not_acknowledge_commits() {
     let slot = conn.must("SHOW primary_slot_name").await;
     original.stop().await;
     let data = original.data_dir().with_file_name("copy");
-    copy_directory(&original.data_dir(), &data);
+    assert!(copy_directory(&original.data_dir(), &data));
 
     eprintln!("-- a copy of the data directory has no replication identity");
     let copy = start_copy(&data).await;
@@ -135,7 +109,7 @@ async fn a_failover_waits_when_a_member_was_reverted() {
     let directories = [reverted.data_dir(), reverted.member_dir()];
     let snapshot = |i: usize| cluster.dir().join(format!("snapshot{i}"));
     for (i, directory) in directories.iter().enumerate() {
-        copy_directory(directory, &snapshot(i));
+        assert!(copy_directory(directory, &snapshot(i)));
     }
     reverted.start();
     cluster.healed().await;

@@ -4,6 +4,7 @@
 
 mod plan;
 mod strike;
+pub mod witnesses;
 
 pub use plan::{Draw, Step, Target, plan};
 pub use strike::{Struck, strike};
@@ -81,6 +82,9 @@ faults! {
     DiskHangs: "the disk of the node stands still",
     DiskSlow: "the disk of the node takes long for each write",
     DiskLies: "a standby loses its power, and log that its disk had called synced",
+    WalDamaged: "acknowledged WAL of a standby is damaged, and the primary is lost",
+    MemberReverted: "a standby is reverted to a snapshot, and the primary is lost",
+    StandbyCloned: "a copy of a standby is started, and the primary is lost",
     ClockSet: "the clock of the node is set",
     StoreDamaged: "the node's Raft store is damaged, and an operator replaces it",
     DataLost: "a member's data is gone",
@@ -102,8 +106,17 @@ faults! {
 }
 
 impl Fault {
+    /// Whether it leaves a standby without WAL that was acknowledged in its name.
+    pub fn removes_a_witness(self) -> bool {
+        matches!(self, Fault::WalDamaged | Fault::MemberReverted | Fault::StandbyCloned)
+    }
+
     /// Whether it takes away for good what others may need: only a cluster that is whole bears it.
     pub fn is_grave(self) -> bool {
-        matches!(self, Fault::DataLost | Fault::CopiedAnew | Fault::StoreDamaged | Fault::DiskLies)
+        self.removes_a_witness()
+            || matches!(
+                self,
+                Fault::DataLost | Fault::CopiedAnew | Fault::StoreDamaged | Fault::DiskLies
+            )
     }
 }

@@ -8,8 +8,12 @@ use super::bounds::Twist;
 use super::log::Log;
 use super::oracle;
 use super::state::{Mark, Run, Sender, State};
+use super::tables;
 use super::world::{Label, Next, can_stream, connect_if_possible};
+use crate::domain::flushed::has_regressed;
 use crate::domain::mutant::{Mutant, without};
+use crate::domain::place::Reached;
+use crate::domain::types::Lsn;
 
 /// Carries a step out.
 pub fn act(next: &mut Next<'_>, i: usize, step: &Step) {
@@ -116,6 +120,15 @@ fn seal(next: &mut Next<'_>, to: &mut State, i: usize, promise: u8) {
         member.stop();
         (member.mark, member.held) = (Mark::Replacing, 0);
         return;
+    }
+    let is_damaged =
+        std::mem::take(&mut member.unreadable) && !without(Mutant::UnreadableWalCounts);
+    let (epoch, lsn) = std::mem::take(&mut member.flush_mark);
+    let flushed = Reached { epoch: tables::epoch(epoch), lsn: Lsn(lsn.into()) };
+    let end = Lsn(member.log.len().into());
+    let is_short = is_damaged || has_regressed(flushed, tables::epoch(member.log.epoch()), end);
+    if is_short && member.mark == Mark::Intact {
+        (member.mark, member.held) = (Mark::Copied(member.log.epoch()), 0);
     }
     if counts(member.mark) {
         let wal_epoch = if next.bounds.without(Twist::FollowedEpochCounts) {

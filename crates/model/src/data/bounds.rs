@@ -62,6 +62,12 @@ pub struct Bounds {
     pub wipe_all: bool,
     /// Whether a rewind or a copy may be interrupted.
     pub interrupt: bool,
+    /// Whether a member's WAL may become unreadable from some record on.
+    pub damage: bool,
+    /// Whether a member may be reverted to an older data directory and record. The leader knows what it had flushed.
+    pub revert: bool,
+    /// Whether a clone may acknowledge WAL in a standby's name. The leader hears of that from the primary.
+    pub clone: bool,
     /// Whether a member may be lost for good: it never does anything again.
     pub lose: bool,
     /// Whether a connection may outlive its standby, and confirm late.

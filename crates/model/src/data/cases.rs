@@ -23,6 +23,9 @@ const BASE: Bounds = Bounds {
     wipe: false,
     wipe_all: false,
     interrupt: false,
+    damage: false,
+    revert: false,
+    clone: false,
     lose: false,
     half_open: false,
     cascade: false,
@@ -50,6 +53,9 @@ const REPLACED: Bounds = Bounds { faults: 2, lose: true, wipe: true, forgiving: 
 
 /// Epochs begin while the primary of the one before runs on, for ever where it hears of nothing.
 const EARLY: Bounds = Bounds { early: true, ..CHANGES };
+
+/// One member may lack WAL that was acknowledged in its name.
+const SHORT: Bounds = Bounds { faults: 1, damage: true, revert: true, clone: true, ..BASE };
 
 /// Most states that one exploration may take: beyond that the bounds are wrong.
 const STATES_MAX: usize = 40_000_000;
@@ -87,6 +93,7 @@ fn quick() -> Vec<Case> {
     vec![
         safe("data-faults", Bounds { faults: 1, ..all_faults }),
         safe("data-epochs", LONG),
+        safe("data-lost-wal", SHORT),
         safe("data-writes", Bounds { writes: 2, faults: 1, ..all_faults }),
         safe("data-changes", CHANGES),
         safe("data-two-confirm", Bounds { write_quorum: 2, half_open: true, ..CHANGES }),
@@ -132,6 +139,7 @@ fn full() -> Vec<Case> {
             "data-full-cascade",
             Bounds { cascade: true, faults: 2, wipe: true, interrupt: true, ..crash },
         ),
+        safe("data-full-lost-wal", Bounds { faults: 2, crash: true, ..SHORT }),
         safe("data-full-operations", Bounds { operations: 1, ..LONG }),
         safe("data-full-beginning", Bounds { fresh: true, ..crash }),
         safe("data-full-early", Bounds { last_epoch: 4, choice: Choice::Planned, ..EARLY }),
@@ -185,6 +193,21 @@ fn mutants() -> Vec<Case> {
             "data-without-mark-of-replacement",
             Mutant::ReplacedCounts,
             Bounds { faults: 2, wipe: true, interrupt: true, ..BASE },
+        ),
+        without(
+            "data-lost-wal-without-damage-check",
+            Mutant::UnreadableWalCounts,
+            Bounds { faults: 1, damage: true, ..BASE },
+        ),
+        without(
+            "data-lost-wal-without-flush-mark",
+            Mutant::RegressedCounts,
+            Bounds { faults: 1, revert: true, ..BASE },
+        ),
+        without(
+            "data-lost-wal-without-mark-of-clone",
+            Mutant::RegressedCounts,
+            Bounds { faults: 1, clone: true, ..BASE },
         ),
         without("data-early-without-new-seal", Mutant::OldSealCounts, EARLY),
         without("data-early-without-older-configuration", Mutant::NewestIsSilenced, EARLY),

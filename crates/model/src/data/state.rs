@@ -95,6 +95,10 @@ pub struct Member {
     pub senders: [Sender; MEMBERS_MAX],
     /// The last epoch that it followed; only kept where that counts.
     pub followed: u8,
+    /// Whether a damaged record follows `log`, which its next seal finds.
+    pub unreadable: bool,
+    /// The epoch and LSN that the leader knows it to have flushed, kept only while that may be past `log`.
+    pub flush_mark: (u8, u8),
     /// Whether it is gone for good.
     pub lost: bool,
 }

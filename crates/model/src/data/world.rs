@@ -391,11 +391,48 @@ impl Next<'_> {
                 self.add(Label::Member(i, "loses its record"), to);
             }
         }
+        if member.present && member.mark == Mark::Intact {
+            self.lose_wal(i, s);
+        }
         if self.bounds.lose {
             let mut to = s;
             to.members[i].stop();
             to.members[i] = Member { lost: true, evidence: member.evidence, ..Member::default() };
             self.add(Label::Member(i, "is lost for good"), to);
+        }
+    }
+
+    /// The faults after which member `i` lacks WAL that was acknowledged in its name.
+    fn lose_wal(&mut self, i: usize, s: State) {
+        let member = s.members[i];
+        let cluster = self.tables.cluster(s.cluster);
+        let (view, holder, is_open) = (cluster.views[i], cluster.holder, cluster.open);
+        let mark = |log: Log| member.flush_mark.max((log.epoch(), log.len()));
+        for len in 1..member.log.len() {
+            let log = member.log.prefix(len);
+            if self.bounds.damage {
+                let mut to = s;
+                to.members[i].stop();
+                (to.members[i].log, to.members[i].unreadable) = (log, true);
+                self.add(Label::Numbered(i, "cannot read its WAL past", len), to);
+            }
+            if self.bounds.revert {
+                let mut to = s;
+                let (evidence, flush_mark) = (member.evidence, mark(member.log));
+                to.members[i] =
+                    Member { view, evidence, log, flush_mark, present: true, ..Member::default() };
+                self.add(Label::Numbered(i, "is reverted to", len), to);
+            }
+        }
+        let primary = s.members[holder];
+        let (w, members) = self.tables.config(primary.senders[i].config);
+        let is_current = is_open && primary.primary() == Some(self.tables.cluster(s.cluster).epoch);
+        if self.bounds.clone && is_current && oracle::streams(&s, i, holder) && w == 1 && members[i]
+        {
+            let mut to = s;
+            to.acknowledged |= primary.log.writes_of(primary.log.epoch(), primary.log.len());
+            to.members[i].flush_mark = mark(primary.log);
+            self.add(Label::Member(i, "has a clone that acknowledges all WAL"), to);
         }
     }
 

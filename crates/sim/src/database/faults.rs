@@ -6,9 +6,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_world::pg::{Disk, Mode, Span, Status, Stopped};
+use quorate_world::pg::{DataDir, Disk, Mode, Span, Status, Stopped};
 use quorate_world::schedule::{Kind, Processes, Topology, Who, Wipe};
 
+use super::files::Files;
 use super::machine::{Inner, Machine};
 use super::settings::member_of;
 use crate::domain::types::{BootTime, MemberName};
@@ -25,6 +26,8 @@ pub(super) struct Active {
     replay_held: bool,
     /// Since when the machine is suspended.
     suspended: Option<BootTime>,
+    /// The last snapshot of the data directory and the record.
+    snapshot: Option<(DataDir, Files)>,
 }
 
 /// What faults make of the disk.
@@ -62,6 +65,11 @@ fn stopped(kinds: &BTreeMap<usize, Kind>) -> (Stopped, bool) {
 }
 
 impl Active {
+    /// Whether the fault with this number still lasts.
+    pub(super) fn is_active(&self, number: usize) -> bool {
+        self.kinds.contains_key(&number)
+    }
+
     /// No process is left.
     pub(super) fn tree_ended(&mut self) {
         self.hung = false;
@@ -88,12 +96,29 @@ impl Machine {
                     server.stick_senders(now, true, meant);
                 }
                 Kind::WipeDisk { what, .. } => wipe(inner, *what),
+                Kind::DamageWal { records, .. } => {
+                    if let Some(dir) = server.dir_mut() {
+                        // The server would not start with damage before these.
+                        let needed = dir.control.checkpoint.max(dir.control.min_recovery);
+                        dir.wal.damage(needed, *records as usize);
+                    }
+                }
+                Kind::Snapshot { .. } => {
+                    inner.active.snapshot =
+                        server.dir().map(|dir| (dir.clone(), inner.files.clone()));
+                }
+                Kind::Revert { .. } => revert(inner),
                 _ => {}
             }
             if kind.lasts() {
                 inner.active.kinds.insert(number, kind.clone());
             }
         });
+        if let Kind::CloneStandby { of, .. } = kind
+            && let Some(member) = member_meant(Some(*of))
+        {
+            self.start_clone(number, member);
+        }
         self.work_out();
     }
 
@@ -176,4 +201,13 @@ fn wipe(inner: &mut Inner, what: Wipe) {
     if what != Wipe::Data {
         inner.files.wipe();
     }
+}
+
+/// Puts the last snapshot back. The machine is off.
+fn revert(inner: &mut Inner) {
+    let Some((mut dir, mut files)) = inner.active.snapshot.clone() else { return };
+    dir.slots.values_mut().for_each(|slot| slot.active = None);
+    files.crash();
+    inner.host.server.set_dir(Some(dir));
+    inner.files = files;
 }

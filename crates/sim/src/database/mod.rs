@@ -19,6 +19,7 @@
 mod faults;
 mod files;
 mod hand_over;
+mod impostor;
 mod lead;
 mod links;
 mod machine;
@@ -201,6 +202,10 @@ impl Databases {
 }
 
 impl Database for SimDatabase {
+    fn set_impersonated(&self, members: std::collections::BTreeSet<MemberName>) {
+        members.iter().for_each(|member| self.machine.terminate_walsender_of(member));
+    }
+
     async fn load_record(&self) -> Result<Option<MemberRecord>> {
         self.machine.lag((100, 1_000)).await;
         Ok(self.machine.lock().files.record().cloned())

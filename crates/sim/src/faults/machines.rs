@@ -121,6 +121,7 @@ impl Machines {
                     ills.torn |= torn;
                 }
                 Kind::WipeDisk { .. } => ills.off = true,
+                Kind::DamageWal { .. } | Kind::Revert { .. } => ills.off = true,
                 Kind::CrashDaemon { .. } => ills.held = true,
                 Kind::Suspend { .. } => ills.suspended = true,
                 Kind::Freeze { .. } => frozen = true,

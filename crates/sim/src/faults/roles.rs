@@ -67,6 +67,7 @@ fn named(kind: &mut Kind) -> Vec<&mut Who> {
         | Kind::Cut { links } => links.from.iter_mut().chain(&mut links.to).collect(),
         Kind::Split { left, right } => left.iter_mut().chain(right).collect(),
         Kind::Ring => Vec::new(),
+        Kind::CloneStandby { node, of } => vec![node, of],
         Kind::StuckWalsender { node, to } => {
             [Some(node), to.as_mut()].into_iter().flatten().collect()
         }
@@ -91,6 +92,9 @@ fn named(kind: &mut Kind) -> Vec<&mut Who> {
         | Kind::FullDisk { node, .. }
         | Kind::LyingDisk { node, .. }
         | Kind::WipeDisk { node, .. }
+        | Kind::DamageWal { node, .. }
+        | Kind::Snapshot { node }
+        | Kind::Revert { node }
         | Kind::FailingSettings { node }
         | Kind::StuckReplay { node } => vec![node],
     }

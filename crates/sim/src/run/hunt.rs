@@ -78,6 +78,7 @@ pub fn profiles(case: &Case) -> &'static [Profile] {
         Needs::Failsafe => &[Profile::Failsafe],
         Needs::Openings => &[Profile::Openings],
         Needs::Early => &[Profile::Early],
+        Needs::Witnesses => &[Profile::Witnesses],
         Needs::Directed => &[],
     }
 }

@@ -268,12 +268,14 @@ impl Wal {
         self.logs.retain(|_, log| !log.records.is_empty());
     }
 
-    /// Makes the record that begins at `start` on the newest timeline unreadable, if there is one.
-    pub fn damage(&mut self, start: Lsn) {
-        let newest = self.logs.values().next_back().and_then(|log| log.at(start)).copied();
-        if let Some(record) = newest.filter(|_| self.damaged.is_none()) {
+    /// Makes one of the last `records` records of the newest timeline unreadable: the oldest that begins after `after`.
+    pub fn damage(&mut self, after: Lsn, records: usize) {
+        let Some(log) = self.logs.values().next_back() else { return };
+        let last = log.records.iter().rev().take(records);
+        let record = last.take_while(|record| record.start > after).last().copied();
+        if let Some(record) = record.filter(|_| self.damaged.is_none()) {
             self.tear(record.timeline, record.start, record.end);
-            self.damaged = Some((record.timeline, start));
+            self.damaged = Some((record.timeline, record.start));
         }
     }
 

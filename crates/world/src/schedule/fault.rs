@@ -202,6 +202,31 @@ pub enum Kind {
         what: Wipe,
     },
 
+    /// A WAL record that recovery needs fails its checksum. The machine is off until the fault ends.
+    DamageWal {
+        /// Where.
+        node: Who,
+        /// The record's distance from the end of WAL, at most.
+        records: u32,
+    },
+    /// Takes a snapshot of a member's data directory and record.
+    Snapshot {
+        /// Where.
+        node: Who,
+    },
+    /// Reverts a member to its last snapshot, if it has one. The machine is off until the fault ends.
+    Revert {
+        /// Where.
+        node: Who,
+    },
+    /// A clone takes a member's slot whenever it is free, and acknowledges WAL in the member's name. Lasts.
+    CloneStandby {
+        /// The primary that it connects to.
+        node: Who,
+        /// The member that was cloned.
+        of: Who,
+    },
+
     /// Walsenders do not look at their configuration nor end, and send nothing. Lasts.
     StuckWalsender {
         /// Of whom.
@@ -242,6 +267,7 @@ impl Kind {
                 | Kind::KillGuard { .. }
                 | Kind::StopByHand { .. }
                 | Kind::HangPostmaster { .. }
+                | Kind::Snapshot { .. }
                 | Kind::WallStep { .. }
                 | Kind::BootJump { .. }
         )

@@ -13,6 +13,7 @@ use super::plan::{
 use super::rng::Rng;
 use super::scenes::{SHAPES, Scene, Shape};
 use super::who::Who;
+use super::witnesses;
 use crate::domain::state::{ClusterSpec, SynchronousMode};
 use crate::domain::types::Tags;
 
@@ -62,6 +63,8 @@ pub enum Profile {
     Openings,
     /// Takeovers that do not wait for the lease of the primary before.
     Early,
+    /// Damaged WAL, a reverted member or a cloned standby, and then the loss of the primary.
+    Witnesses,
 }
 
 impl Profile {
@@ -88,6 +91,7 @@ impl Profile {
         ("failsafe", Profile::Failsafe),
         ("openings", Profile::Openings),
         ("early", Profile::Early),
+        ("witnesses", Profile::Witnesses),
     ];
 
     /// The profile of a name.
@@ -122,6 +126,7 @@ impl Profile {
                 Scenes,
             ],
             Profile::Calm => &[Operator],
+            Profile::Witnesses => &[],
             Profile::Network => &[Lossy, Late, Cuts, Partitions],
             Profile::Crashes => &[Daemons, Machines, Postgres, Pauses, Scenes],
             Profile::Clocks => &[Clocks, Pauses, Cuts, Partitions, Scenes],
@@ -167,6 +172,16 @@ const HEAL_MS: u64 = 120_000;
 /// is why plans that failed are kept as text.
 pub fn generate(seed: u64, profile: Profile) -> Plan {
     let mut rng = Rng::new(seed, 1);
+    if profile == Profile::Witnesses {
+        let topology = witnesses::topology();
+        let mut settings = settings(&mut rng, &topology, false, false);
+        settings.upgraded = true;
+        witnesses::adjust(&mut settings);
+        let mut faults = witnesses::faults(&mut rng);
+        faults.sort_by_key(|f| f.at_ms);
+        let (horizon_ms, operations) = (witnesses::HORIZON_MS, Vec::new());
+        return Plan { seed, horizon_ms, heal_ms: HEAL_MS, topology, settings, faults, operations };
+    }
     let beyond = match profile {
         Profile::Clocks => true,
         Profile::All => rng.percent(8),

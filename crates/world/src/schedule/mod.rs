@@ -17,6 +17,7 @@ mod rng;
 mod scenes;
 mod text;
 mod who;
+mod witnesses;
 mod words;
 
 pub use fault::{Fault, Kind};

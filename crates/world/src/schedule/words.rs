@@ -139,6 +139,10 @@ impl fmt::Display for Kind {
             Kind::FailingDisk { node, disk } => write!(f, "{disk} of {node} fails"),
             Kind::FullDisk { node, disk } => write!(f, "{disk} of {node} is full"),
             Kind::LyingDisk { node, disk } => write!(f, "{disk} of {node} lies about syncs"),
+            Kind::DamageWal { node, .. } => write!(f, "a WAL record of {node} is damaged"),
+            Kind::Snapshot { node } => write!(f, "a snapshot of {node} is taken"),
+            Kind::Revert { node } => write!(f, "{node} is reverted to its snapshot"),
+            Kind::CloneStandby { node, of } => write!(f, "a clone of {of} streams from {node}"),
             Kind::WipeDisk { node, what } => write!(f, "{node} loses {what}"),
             Kind::StuckWalsender { node, to: None } => {
                 write!(f, "all walsenders of {node} are stuck")

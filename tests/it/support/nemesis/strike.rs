@@ -14,7 +14,7 @@ use super::super::node::Node;
 use super::super::operator;
 use super::super::process::Proc;
 use super::super::tree::Tree;
-use super::Fault;
+use super::{Fault, witnesses};
 
 /// Longest wait for something that a cluster in trouble may not do.
 const TRY: Duration = Duration::from_secs(5);
@@ -221,6 +221,9 @@ pub async fn strike(
             struck.is_hung = true;
         }
         Fault::DiskLies => lose_synced_log(cluster, choice).await?,
+        Fault::WalDamaged => witnesses::damage_acknowledged_wal(cluster).await?,
+        Fault::MemberReverted => witnesses::revert_member(cluster).await?,
+        Fault::StandbyCloned => witnesses::clone_standby(cluster).await?,
         Fault::ClockSet => {
             let apart = CLOCKS[choice as usize % CLOCKS.len()];
             struck.is_clock_set = node.has_clock() && node.set_clock(apart);

@@ -1,0 +1,63 @@
+//! A clone of a standby, as its primary sees it: a client with the member's name and slot that acknowledges all WAL.
+
+use std::time::Duration;
+
+use quorate_world::exec;
+use quorate_world::pg::stream::{Hello, Start, Wire};
+use quorate_world::pg::{Conn, Server};
+
+use super::machine::Machine;
+use super::settings::name_of;
+use crate::Rt;
+use crate::domain::types::{BootTime, MemberName};
+use crate::raft::AsyncRuntime as _;
+
+/// How often the clone reconnects or acknowledges.
+const INTERVAL: Duration = Duration::from_millis(10);
+/// Its number as a dialler. Servers are numbered from 1.
+const DIALLER: u32 = 0;
+
+impl Machine {
+    /// Runs a clone of `member` against this machine's server while the fault with this number lasts.
+    pub(super) fn start_clone(&self, fault: usize, member: MemberName) {
+        let (machine, scope) = (self.clone(), self.lock().scope);
+        drop(exec::spawn_on(scope, async move {
+            let conn = Conn { dialler: DIALLER, number: fault as u64 };
+            while machine.lock().active.is_active(fault) {
+                machine.with(|inner, now| acknowledge(&mut inner.host.server, now, conn, &member));
+                Rt::sleep(INTERVAL).await;
+            }
+            machine.with(|inner, now| inner.host.server.closed(now, conn));
+        }));
+    }
+
+    /// Terminates the walsender that holds the slot of `member`.
+    pub(super) fn terminate_walsender_of(&self, member: &MemberName) {
+        self.with(|inner, now| {
+            let server = &mut inner.host.server;
+            let slot = server.dir().and_then(|dir| dir.slots.get(&member.slot_name()));
+            if let Some(pid) = slot.and_then(|slot| slot.active) {
+                server.terminate(now, pid);
+            }
+        });
+    }
+}
+
+/// Connects if the member's slot is free, and acknowledges all that the primary has flushed.
+fn acknowledge(server: &mut Server, now: BootTime, conn: Conn, member: &MemberName) {
+    let (Ok(status), Some(dir)) = (server.status(), server.dir()) else { return };
+    let Some((timeline, _)) = dir.wal.logs().last().filter(|_| !status.in_recovery) else { return };
+    let (flush, slot) = (status.flushed, member.slot_name());
+    let is_free = dir.slots.get(&slot).is_some_and(|slot| slot.active.is_none());
+    if server.knows(conn) {
+        server.receive(now, conn, Wire::Reply { write: flush, flush, apply: flush, reply: false });
+    } else if is_free {
+        let has = dir.histories.iter().map(|history| history.timeline).collect();
+        let name = name_of(member, status.synchronous.contains(&name_of(member, true)));
+        if server.accept(now, conn, &Hello { name, timeline, has }).is_ok() {
+            let start =
+                Start { slot: Some(slot), timeline, from: flush, have: None, feedback: false };
+            server.receive(now, conn, Wire::Start(start));
+        }
+    }
+}

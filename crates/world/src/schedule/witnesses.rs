@@ -1,0 +1,71 @@
+//! Plans in which a standby does not have the WAL that was acknowledged in its name.
+//!
+//! Each plan makes one standby the only witness of some commits, takes those commits from it, and crashes the primary. The
+//! failover has to wait for the primary. The faults stay within what the protocol detects: a revert or a recent clone is
+//! noticed only by a leader that outlives it, so the controllers have nodes of their own.
+
+use super::episode::START_MS;
+use super::fault::{Fault, Kind};
+use super::plan::{Controller, MemberPlan, NodePlan, Settings, Topology};
+use super::rng::Rng;
+use super::who::{Links, Traffic, Who};
+use crate::domain::state::SynchronousMode;
+use crate::domain::types::Tags;
+
+/// Long enough for the longest plan.
+pub(super) const HORIZON_MS: u64 = 55_000;
+
+/// Three members and three separate controllers.
+pub(super) fn topology() -> Topology {
+    let member = Some(MemberPlan { priority: 0, tags: Tags::default() });
+    let member = NodePlan { controller: Controller::No, member, clock_ppm: 0 };
+    let voter = NodePlan { controller: Controller::Voter, member: None, clock_ppm: 0 };
+    Topology { nodes: [vec![voter; 3], vec![member; 3]].concat() }
+}
+
+/// Commits wait for one of the two standbys, and a lagging standby stays synchronous.
+pub(super) fn adjust(settings: &mut Settings) {
+    settings.workload.write_every_ms = settings.workload.write_every_ms.min(120);
+    let spec = &mut settings.spec;
+    spec.synchronous = SynchronousMode::Quorum;
+    (spec.write_quorum, spec.write_quorum_min, spec.max_lag_bytes) = (1, 1, None);
+    spec.shrink_after_ms = 10_000;
+}
+
+/// The faults of one plan.
+pub(super) fn faults(rng: &mut Rng) -> Vec<Fault> {
+    let first = rng.below(2) as usize;
+    let (witness, other) = (Who::Standby(first), Who::Standby(first + 1));
+    let begin = START_MS + rng.between(4000, 6000);
+    let kind = rng.below(3);
+    // A clone is in place long enough to be detected, or only since the other standby lags.
+    let is_detected = kind == 2 && rng.percent(50);
+    let lags = begin + if is_detected { 12_000 } else { 0 };
+    let crash = lags + rng.between(2500, 3500);
+    let links = Links { from: vec![Who::Holder], to: vec![other], traffic: Traffic::Replication };
+    let down = |node, ms| Fault::at(crash, Kind::CrashMachine { node, torn: false }).lasting(ms);
+    let mut faults = vec![
+        Fault::at(lags, Kind::Cut { links }).lasting(crash - lags + 500),
+        down(Who::Holder, rng.between(12_000, 20_000)),
+    ];
+    match kind {
+        0 => {
+            let records = rng.between(1, 30) as u32;
+            faults.push(Fault::at(crash, Kind::DamageWal { node: witness, records }).lasting(1000));
+        }
+        1 => {
+            faults.push(Fault::at(begin - rng.below(2000), Kind::Snapshot { node: witness }));
+            faults.push(Fault::at(crash, Kind::Revert { node: witness }).lasting(1000));
+        }
+        _ => {
+            let clone = Kind::CloneStandby { node: Who::Holder, of: witness };
+            faults.push(Fault::at(begin - 100, clone).lasting(crash - begin + 100));
+            faults.push(Fault::at(begin, Kind::KillGuard { node: witness }));
+        }
+    }
+    if kind == 0 || is_detected {
+        // The next leader has heard none of the LSNs.
+        faults.push(down(Who::Leader, 3000));
+    }
+    faults
+}
