@@ -15,11 +15,13 @@
 //! - the *readiness checks* test what a promotion will need;
 //! - the *survey* looks at the file systems;
 //! - the *lookout* knocks at the primary's machine, where a takeover may be early;
+//! - the *connectivity check* tests the path to the primary while a standby does not stream;
 //! - the *upstream watch* asks the standby that a cascaded member streams from;
 //! - the *reporter* tells the leader, and the *catalogue* is sent beside it;
 //! - *hooks* run programs of the operator, where there are any.
 
 mod catalogue;
+mod connectivity;
 #[cfg(not(quorate_sim))]
 pub mod database;
 pub mod driver;
@@ -196,6 +198,7 @@ where
         )));
         tasks.push(Box::pin(failsafe::run::<RT, T, D, C>(shared.clone(), client.clone())));
         tasks.push(Box::pin(lookout::run::<RT, T, D, C>(shared.clone(), client.clone())));
+        tasks.push(Box::pin(connectivity::run::<RT, T, D, C>(shared.clone(), client.clone())));
         tasks.push(Box::pin(fence::run::<RT, D, C>(shared.clone())));
         tasks.push(Box::pin(observe::run::<RT, D, C>(shared.clone())));
         tasks.push(Box::pin(health::run::<RT, D, C>(shared.clone())));

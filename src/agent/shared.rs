@@ -14,6 +14,7 @@ use super::{Member, Options};
 use crate::clock::Clock;
 use crate::domain::alarm::{Alarm, AlarmCode, NOTICES_MAX, Notice, NoticeCode};
 use crate::domain::cascade;
+use crate::domain::connectivity::{BlockedReplication, Connectivity};
 use crate::domain::failsafe::Abstention;
 use crate::domain::generation::Generation;
 use crate::domain::lease::HolderLease;
@@ -69,6 +70,8 @@ pub(super) struct Inner {
     pub upstream: cascade::Watch,
     /// Whether the primary that it follows is there.
     pub lookout: Lookout,
+    /// Set while it cannot connect to the primary.
+    pub blocked: Option<BlockedReplication>,
     /// What a long action says of itself.
     pub busy: Option<Condition>,
     /// What is wrong, by what it concerns.
@@ -112,6 +115,7 @@ impl<D: Database, C: Clock> Shared<D, C> {
             abstention: Abstention::new(clock.now()),
             upstream: cascade::Watch::default(),
             lookout: Lookout::default(),
+            blocked: None,
             busy: None,
             problems: BTreeMap::new(),
             alarms: BTreeMap::new(),
@@ -345,6 +349,10 @@ impl<D: Database, C: Clock> Shared<D, C> {
             settings: inner.life.settings.clone(),
             slots: inner.life.slots.clone(),
             oldest: self.database.server().oldest,
+            connectivity: Connectivity {
+                agent_refused: inner.lookout.is_refused(),
+                blocked: inner.blocked.clone(),
+            },
             abandoned_copy: inner.past.abandoned_copy.clone(),
             unlogged_tables: inner.life.unlogged_tables.clone(),
             archived: self.database.archived(),

@@ -41,6 +41,7 @@ pub(super) fn title(takeover: &v1::Takeover) -> String {
         v1::CloseReason::LeaseLost => format!("{from} was not heard of any more"),
         v1::CloseReason::Switchover => "a switchover".to_owned(),
         v1::CloseReason::Failover => "a failover by hand".to_owned(),
+        v1::CloseReason::Unreachable => format!("the standbys could not connect to {from}"),
         v1::CloseReason::Recovered => "a recovery of the control plane".to_owned(),
         v1::CloseReason::Initial | v1::CloseReason::Unspecified => "another reason".to_owned(),
     };

@@ -114,6 +114,7 @@ pub fn report(name: &str, condition: Condition) -> Report {
         life: 0,
         copied_for: 0,
         oldest: None,
+        connectivity: Default::default(),
         abandoned_copy: None,
         unlogged_tables: Vec::new(),
         backups: None,

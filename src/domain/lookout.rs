@@ -49,6 +49,11 @@ impl Lookout {
         self.silent = knock == Knock::Silent;
     }
 
+    /// Whether the last connection was refused by the host, as opposed to accepted or lost.
+    pub fn is_refused(&self) -> bool {
+        self.in_vain > 0 && !self.silent
+    }
+
     /// Whether nobody is there who could be primary of `epoch`. `streams`: whether its log still seems to
     /// come. While a machine is silent that says nothing, since nobody has ended the connection.
     pub fn is_gone(&self, epoch: Epoch, streams: bool) -> bool {

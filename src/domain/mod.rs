@@ -29,6 +29,7 @@ pub mod catch_up;
 pub mod clusters;
 pub mod command;
 pub mod common;
+pub mod connectivity;
 pub mod desired;
 pub mod doctor;
 pub mod event;
@@ -109,6 +110,8 @@ mod loss_test;
 mod membership_test;
 #[cfg(test)]
 mod operation_test;
+#[cfg(test)]
+mod partition_test;
 #[cfg(test)]
 mod plan_modes_test;
 #[cfg(test)]

@@ -78,6 +78,10 @@ pub enum Mutant {
     NewestIsSilenced,
     /// A primary that waits for no standby is taken for one that acknowledges nothing any more.
     AsyncIsSilenced,
+    /// A primary that no standby can connect to stays primary while it renews its lease.
+    UnreachablePrimaryKept,
+    /// Every short network outage causes an early failover.
+    NoDamping,
 
     // ---- failed promotions ----
     /// A member whose promotion failed is ranked like any other.

@@ -11,6 +11,7 @@ use super::alarm::{Alarm, Notice};
 use super::archive::Archived;
 use super::backup::Coverage;
 use super::catch_up::CatchUp;
+use super::connectivity::Connectivity;
 use super::flushed::FlushMarks;
 use super::impostor::Impostors;
 use super::level::Level;
@@ -129,6 +130,9 @@ pub struct Report {
     /// On a primary: the oldest transaction of a client that has been open for a while.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub oldest: Option<OpenTransaction>,
+    /// On a standby: the network paths that it has tested.
+    #[serde(default, skip_serializing_if = "Connectivity::is_default")]
+    pub connectivity: Connectivity,
     /// The last reinitialization that failed and left the member with its old data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub abandoned_copy: Option<AbandonedCopy>,

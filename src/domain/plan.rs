@@ -11,6 +11,7 @@ mod health;
 mod jobs;
 mod open;
 mod operation;
+mod partition;
 mod ranking;
 mod reconnect;
 mod removal;

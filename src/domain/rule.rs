@@ -191,6 +191,8 @@ rules! {
     "takeover.catch-up" => Refused "";
 "takeover.lease-lost" =>
         Refused "see whether the node of that member, its hanode and its network are well";
+    "takeover.unreachable" =>
+        Refused "check firewalls and routes to the PostgreSQL port of the primary";
     "takeover.crash-bound" => Refused "see in PostgreSQL's log what kills it; if that member \
         cannot return, `hactl failover` promotes another";
     "promotion" | "takeover.expiry" | "takeover.grant" | "takeover.likely-quorum" |

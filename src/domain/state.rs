@@ -508,6 +508,8 @@ pub enum CloseReason {
     Failover,
     /// The control plane was recovered by hand from a state that may not be the newest.
     Recovered,
+    /// Commits waited because the standbys could not connect to the primary. Needs `Level::THIRD`.
+    Unreachable,
 }
 
 /// An operation of the operator, under way.

@@ -196,6 +196,7 @@ fn report(condition: Condition) -> Report {
         life: 0,
         copied_for: 0,
         oldest: None,
+        connectivity: Default::default(),
         abandoned_copy: None,
         unlogged_tables: Vec::new(),
         backups: None,

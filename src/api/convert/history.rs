@@ -30,6 +30,7 @@ pub(super) fn close_reason(reason: CloseReason) -> v1::CloseReason {
         CloseReason::Switchover => v1::CloseReason::Switchover,
         CloseReason::Failover => v1::CloseReason::Failover,
         CloseReason::Recovered => v1::CloseReason::Recovered,
+        CloseReason::Unreachable => v1::CloseReason::Unreachable,
     }
 }
 
@@ -42,6 +43,7 @@ pub(super) fn close_text(reason: CloseReason) -> &'static str {
         CloseReason::LeaseLost => "the lease was not renewed",
         CloseReason::Switchover => "switchover",
         CloseReason::Failover => "failover by the operator",
+        CloseReason::Unreachable => "its standbys could not connect to it",
         CloseReason::Recovered => "the control plane was recovered",
     }
 }

@@ -151,7 +151,8 @@ impl Pass<'_> {
             let choice = Choice::proven(vec![restored.clone()], restored);
             return Ok(Next::Grant(Choice { accepted: Some(op.id), uncounted, ..choice }));
         }
-        let everybody = self.evidence();
+        let mut everybody = self.evidence();
+        everybody.retain(|sealed| !self.is_excluded(&sealed.member));
         let roomy = everybody.iter().filter(|s| self.has_space(&s.member));
         let all: Vec<Sealed> = roomy.cloned().collect();
         let op = self.state.operation.as_ref();

@@ -29,6 +29,13 @@ pub enum Finding {
     HolderStopped { member: MemberName, epoch: Epoch },
     /// No renewal has come for the suspicion time.
     HolderSilent { member: MemberName, silence: Duration },
+    /// Commits wait because these standbys cannot connect to the primary. The rate limit delays the
+    /// failover by `wait`.
+    PrimaryUnreachable {
+        member: MemberName,
+        standbys: std::collections::BTreeSet<MemberName>,
+        wait: Option<Duration>,
+    },
     /// The holder is silent, but a takeover could not succeed, so its epoch stays open.
     TakeoverWouldFail { refusal: Refusal },
     /// The granted member is on its way to be primary.
@@ -102,6 +109,7 @@ impl Finding {
             Finding::Adopting { .. } => rule!("adopt"),
             Finding::HolderStopped { .. } => rule!("takeover.proven-stop"),
             Finding::HolderSilent { .. } => rule!("takeover.lease-lost"),
+            Finding::PrimaryUnreachable { .. } => rule!("takeover.unreachable"),
             Finding::TakeoverWouldFail { .. } => rule!("takeover.likely-quorum"),
             Finding::Promoting { .. } => rule!("promotion"),
             Finding::AwaitingExpiry { .. } => rule!("takeover.expiry"),
@@ -166,6 +174,7 @@ impl Finding {
             | Finding::Adopting { member, .. }
             | Finding::HolderStopped { member, .. }
             | Finding::HolderSilent { member, .. }
+            | Finding::PrimaryUnreachable { member, .. }
             | Finding::Promoting { member, .. }
             | Finding::AwaitingExpiry { member, .. }
             | Finding::HolderSilenced { member }
@@ -239,6 +248,21 @@ impl fmt::Display for Finding {
             }
             Finding::HolderStopped { member, epoch } => {
                 write!(f, "{member} proved that it stopped epoch {epoch}")
+            }
+            Finding::PrimaryUnreachable { member, standbys, wait } => {
+                let standbys: Vec<&str> = standbys.iter().map(MemberName::as_str).collect();
+                write!(
+                    f,
+                    "standbys {} cannot connect to PostgreSQL on {member}",
+                    standbys.join(", ")
+                )?;
+                wait.map_or(Ok(()), |wait| {
+                    write!(
+                        f,
+                        "; the next failover for this reason is allowed in {} s",
+                        wait.as_secs()
+                    )
+                })
             }
             Finding::HolderSilent { member, silence } => {
                 write!(f, "{member} has not renewed its lease for {} ms", silence.as_millis())

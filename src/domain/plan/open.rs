@@ -64,7 +64,8 @@ impl Pass<'_> {
                 .finish_sync_change(tenure, view, findings)
                 .or_else(|| self.attend_operation(tenure, findings))
                 .or(sync_change)
-                .or_else(|| self.attend_removals(tenure, findings)),
+                .or_else(|| self.attend_removals(tenure, findings))
+                .or_else(|| self.primary_unreachable(tenure, view, findings)),
         }
     }
 
@@ -184,9 +185,12 @@ impl Pass<'_> {
         if !candidate::may_be_early(self.state) || self.observed.level < Level::SECOND {
             return false;
         }
+        let damped = self.is_damped();
         let finds_nobody = |standby: &Sealed| {
-            let condition = self.fresh(&standby.member).map(|o| &o.report.condition);
-            matches!(condition, Some(Condition::Standby(view)) if view.gone == Some(tenure.epoch))
+            self.fresh(&standby.member).is_some_and(|o| {
+                matches!(&o.report.condition, Condition::Standby(v) if v.gone == Some(tenure.epoch))
+                    && (!damped || o.report.connectivity.agent_refused)
+            })
         };
         let alone: Vec<Sealed> = self.likely(false).into_iter().filter(finds_nobody).collect();
         candidate::choose(self.state, &alone, None, Proof::Silence).is_ok()
@@ -208,7 +212,7 @@ impl Pass<'_> {
     }
 
     /// What the standbys that answer now would be, sealed; with `room`, only those that have some.
-    fn likely(&self, room: bool) -> Vec<Sealed> {
+    pub(super) fn likely(&self, room: bool) -> Vec<Sealed> {
         self.state
             .members
             .iter()

@@ -82,6 +82,9 @@ impl Pass<'_> {
         if candidate::wish(self.state, self.wall).as_ref() == Some(member) {
             return Handicap::None;
         }
+        if self.was_unreachable(member) {
+            return Handicap::Unreachable;
+        }
         let failures = |name| readiness_failures(self.state, self.observed, name, self.now);
         let is_standby = |name: &&MemberName| {
             self.fresh(name).is_some_and(|o| matches!(o.report.condition, Condition::Standby(_)))

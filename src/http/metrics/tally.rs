@@ -23,13 +23,14 @@ struct Inner {
 }
 
 /// Why a leadership can end. Each is told from the beginning: a count that begins with 1 shows no increase.
-const REASONS: [CloseReason; 6] = [
+const REASONS: [CloseReason; 7] = [
     CloseReason::Crashed,
     CloseReason::GivenUp,
     CloseReason::LeaseLost,
     CloseReason::Switchover,
     CloseReason::Failover,
     CloseReason::Recovered,
+    CloseReason::Unreachable,
 ];
 
 fn word(reason: CloseReason) -> &'static str {
@@ -41,6 +42,7 @@ fn word(reason: CloseReason) -> &'static str {
         CloseReason::Switchover => "switchover",
         CloseReason::Failover => "failover",
         CloseReason::Recovered => "recovered",
+        CloseReason::Unreachable => "unreachable",
     }
 }
 

@@ -82,7 +82,7 @@ export function phases(t, now) {
 
 const WHY = {
   crashed: 'PostgreSQL ended', 'given-up': 'gave it up', 'lease-lost': 'silent', switchover: 'switchover',
-  failover: 'failover by hand', recovered: 'control plane recovered',
+  failover: 'failover by hand', recovered: 'control plane recovered', unreachable: 'unreachable for standbys',
 };
 
 function takeovers(cluster, now) {

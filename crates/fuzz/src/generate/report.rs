@@ -64,6 +64,7 @@ pub fn report(
         life: if input.stray() { input.number(1) } else { 0 },
         copied_for: if input.stray() { input.number(1) } else { 0 },
         oldest: None,
+        connectivity: Default::default(),
         abandoned_copy: None,
         unlogged_tables: Vec::new(),
         backups: None,

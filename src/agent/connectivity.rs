@@ -1,0 +1,74 @@
+//! Tests the network path to the primary while a standby does not stream.
+//!
+//! The leader decides what follows: see `domain::connectivity`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+
+use super::driver::{Database, Seen};
+use super::shared::Shared;
+use crate::clock::Clock;
+use crate::domain::connectivity::BlockedReplication;
+use crate::domain::lookout::Knock;
+use crate::domain::reconcile::Process;
+use crate::domain::state::ClusterState;
+use crate::runtime::Runtime;
+use crate::session::{Client, Transport};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// Long enough for one retransmission of the first packet.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Consecutive failed connections before the primary is reported as unreachable.
+const FAILURES_MIN: u32 = 2;
+
+pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
+    shared: Arc<Shared<D, C>>,
+    client: Client<T>,
+) {
+    let mut failures = 0_u32;
+    loop {
+        RT::sleep(CHECK_INTERVAL).await;
+        let mut blocked = None;
+        if let Some(state) = shared.state()
+            && let Some(primary) = awaited_primary(&shared, &state)
+            && client.knock(&primary, CONNECT_TIMEOUT).await != Knock::Answered
+        {
+            failures = failures.saturating_add(1);
+            if failures >= FAILURES_MIN {
+                let mut attempts = Vec::new();
+                for (name, member) in &state.members {
+                    if *name != shared.member.name && member.address != primary {
+                        let (client, name, address) =
+                            (&client, name.clone(), member.address.clone());
+                        attempts.push(async move {
+                            let knock = client.knock(&address, CONNECT_TIMEOUT).await;
+                            (knock == Knock::Answered).then_some(name)
+                        });
+                    }
+                }
+                let reachable = join_all(attempts).await.into_iter().flatten().collect();
+                blocked = Some(BlockedReplication { epoch: state.epoch, reachable });
+            }
+        } else {
+            failures = 0;
+        }
+        shared.lock().blocked = blocked;
+    }
+}
+
+/// The address of the active primary, if this member should stream from it and does not.
+fn awaited_primary<D: Database, C: Clock>(
+    shared: &Shared<D, C>,
+    state: &ClusterState,
+) -> Option<String> {
+    let primary = &state.members.get(state.active_primary()?)?.address;
+    let inner = shared.lock();
+    let follows = matches!(
+        &inner.process,
+        Process::Following { epoch, address } if *epoch == state.epoch && address == primary
+    );
+    let streams = matches!(inner.life.seen, Some(Seen::Standby { streaming: Some(_), .. }));
+    (follows && !streams).then(|| primary.clone())
+}

@@ -1,0 +1,140 @@
+//! Failovers for blocked replication, and damping of early failovers.
+
+use super::command::Change;
+use super::connectivity::BlockedReplication;
+use super::fixture_test::{
+    Bench, Leader, activation, any, grant, holder, m, names, primary, promotion, rules, sealed,
+    sealed_report, standby,
+};
+use super::level::Level;
+use super::observation::Condition;
+use super::plan::Plan;
+use super::plan_test::settled;
+use super::state::CloseReason;
+use super::types::Epoch;
+
+/// Plans after `ms` in which the primary renews and nobody streams. `blocked` lists the standbys that
+/// cannot connect to it, each with the members that it reaches.
+fn plan_blocked(bench: &Bench, leader: &mut Leader, ms: u64, blocked: &[(&str, &str)]) -> Plan {
+    let (state, epoch) = (bench.state(), bench.state().epoch);
+    leader.observed.note_state(state, leader.now);
+    leader.pass_ms(ms);
+    leader.renewed(epoch.0);
+    for name in state.members.keys().map(|name| name.as_str()) {
+        let mut report = standby(name, epoch.0, 500);
+        if let Condition::Standby(view) = &mut report.condition {
+            view.streaming = None;
+        }
+        let own = blocked.iter().find(|(who, _)| *who == name);
+        report.connectivity.blocked =
+            own.map(|(_, peers)| BlockedReplication { epoch, reachable: names(peers) });
+        if state.active_primary() == Some(&m(name)) {
+            report = primary(name, epoch.0, "", Some(&state.syncs));
+        }
+        leader.hears(name, report);
+    }
+    leader.plan(bench)
+}
+
+fn closes(plan: &Plan) -> bool {
+    matches!(plan.proposal, Some(Change::Close { .. }))
+}
+
+fn cluster(members: &str, w: u32) -> (Bench, Leader) {
+    let (bench, mut leader) = settled(members, w);
+    leader.observed.level = Level::THIRD;
+    (bench, leader)
+}
+
+/// Makes b the active primary of epoch 3.
+fn fail_over(bench: &mut Bench, reason: CloseReason) {
+    bench.close(reason, false);
+    let evidence = vec![sealed("b", 3, 2, 500), sealed("c", 3, 2, 500)];
+    bench.ok(grant(bench, "b", evidence, any(3, 1, "a c")));
+    bench.ok(promotion(bench, 500));
+    bench.ok(activation(bench));
+}
+
+const BOTH: &[(&str, &str)] = &[("b", "c"), ("c", "b")];
+
+#[test]
+fn an_unreachable_primary_is_replaced_only_if_a_successor_could_commit() {
+    let replaced = |members, ms, blocked: &[(&str, &str)]| {
+        let (bench, mut leader) = cluster(members, 1);
+        closes(&plan_blocked(&bench, &mut leader, ms, blocked))
+    };
+    assert!(replaced("a b c", 12_000, BOTH));
+    assert!(!replaced("a b c", 11_999, BOTH));
+    assert!(!replaced("a b c", 12_000, &[]), "standbys that can connect have another problem");
+    assert!(!replaced("a b c", 12_000, &[("b", "c")]), "no read quorum");
+    assert!(!replaced("a b c", 12_000, &[("b", "c"), ("c", "")]), "c cannot follow b");
+    assert!(!replaced("a b", 12_000, &[("b", "")]), "b would have no standby");
+}
+
+#[test]
+fn an_unreachable_primary_stays_while_paused_or_during_an_upgrade() {
+    let (mut bench, mut leader) = cluster("a b c", 1);
+    leader.observed.level = Level::SECOND;
+    assert!(!closes(&plan_blocked(&bench, &mut leader, 12_000, BOTH)));
+    leader.observed.level = Level::THIRD;
+    assert!(closes(&leader.plan(&bench)));
+    bench.ok(Change::Pause { by: "operator".to_owned(), until: None });
+    assert!(!closes(&leader.plan(&bench)));
+}
+
+#[test]
+fn the_unreachable_primary_is_not_chosen_again() {
+    let (mut bench, mut leader) = cluster("a b c", 1);
+    bench.close(CloseReason::Unreachable, true);
+    leader.hears("a", sealed_report(&holder("a", 3, 2, 900, 2)));
+    leader.hears("b", sealed_report(&sealed("b", 3, 2, 500)));
+    assert_eq!(leader.plan(&bench).proposal, None);
+    leader.hears("c", sealed_report(&sealed("c", 3, 2, 400)));
+    let Some(Change::Grant(grant)) = leader.plan(&bench).proposal else { panic!("no grant") };
+    assert_eq!(grant.member, m("b"));
+    bench.ok(Change::Grant(grant));
+}
+
+#[test]
+fn failovers_for_blocked_replication_are_five_minutes_apart() {
+    let (mut bench, mut leader) = cluster("a b c", 1);
+    fail_over(&mut bench, CloseReason::Unreachable);
+    bench.wall.0 += 299_999;
+    let plan = plan_blocked(&bench, &mut leader, 12_000, &[("a", "c"), ("c", "a")]);
+    assert!(!closes(&plan) && rules(&plan).contains(&"takeover.unreachable"), "{plan:?}");
+    bench.wall.0 += 1;
+    assert!(closes(&leader.plan(&bench)));
+}
+
+#[test]
+fn a_second_short_outage_within_a_minute_causes_no_failover() {
+    // (previous failover, time since, whether the host refuses connections, silence until the close)
+    let table = [
+        (CloseReason::LeaseLost, 59_999, false, 2_200),
+        (CloseReason::LeaseLost, 59_999, true, 750),
+        (CloseReason::LeaseLost, 60_000, false, 750),
+        (CloseReason::GivenUp, 0, false, 750),
+    ];
+    for (previous, since_ms, refused, after_ms) in table {
+        let (mut bench, mut leader) = cluster("a b c", 1);
+        let (expect_revision, mut spec) = (bench.state().spec_revision, bench.state().spec.clone());
+        spec.early_takeover = true;
+        bench.ok(Change::UpdateSpec { expect_revision, spec, by: "operator".to_owned() });
+        fail_over(&mut bench, previous);
+        bench.wall.0 += since_ms;
+        leader.observed.note_state(bench.state(), leader.now);
+        leader.renewed(3);
+        leader.pass_ms(after_ms - 1);
+        for name in ["a", "c"] {
+            let mut report = standby(name, 3, 500);
+            if let Condition::Standby(view) = &mut report.condition {
+                view.gone = Some(Epoch(3));
+            }
+            report.connectivity.agent_refused = refused;
+            leader.hears(name, report);
+        }
+        assert!(!closes(&leader.plan(&bench)), "{previous:?} {since_ms} {refused}");
+        leader.pass_ms(1);
+        assert!(closes(&leader.plan(&bench)), "{previous:?} {since_ms} {refused}");
+    }
+}

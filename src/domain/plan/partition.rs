@@ -1,0 +1,126 @@
+//! Failovers for network faults that the lease does not detect, and limits on how often they happen.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use super::super::candidate::{self, Proof};
+use super::super::command::Change;
+use super::super::event::EventKind;
+use super::super::level::Level;
+use super::super::mutant::{Mutant, without};
+use super::super::observation::{PrimaryView, Sealed};
+use super::super::state::{CloseReason, Tenure};
+use super::super::types::MemberName;
+use super::{FRESH, Finding, Pass};
+
+/// Minimum time for which commits wait before an unreachable primary is replaced.
+const BLOCKED_MIN: Duration = Duration::from_secs(10);
+/// Minimum time between two such failovers.
+const FAILOVER_INTERVAL: Duration = Duration::from_secs(300);
+/// How long the replaced primary is no candidate. After that it is better than no primary.
+const EXCLUDED_FOR: Duration = Duration::from_secs(10);
+/// After a failover for a lost lease, a network outage has to last `suspect_ms` for this long.
+const DAMPING: Duration = Duration::from_secs(60);
+
+impl Pass<'_> {
+    /// Closes the epoch of a primary whose commits wait because its standbys cannot connect to it. This
+    /// decides availability only: the grant needs the usual seals and the end of the lease.
+    pub(super) fn primary_unreachable(
+        &self,
+        tenure: &Tenure,
+        view: Option<&PrimaryView>,
+        findings: &mut Vec<Finding>,
+    ) -> Option<Change> {
+        let (view, sync) = (view?, self.state.current_sync()?);
+        let connected = sync.members.iter().filter(|name| view.standbys.contains_key(*name));
+        if connected.count() >= sync.w as usize
+            || self.observed.level < Level::THIRD
+            || self.state.operation.is_some()
+            || without(Mutant::UnreachablePrimaryKept)
+        {
+            return None;
+        }
+        // Removing the standbys from the synchronous configuration comes first, where that is allowed.
+        let delay =
+            (Duration::from_millis(self.state.spec.shrink_after_ms) + FRESH).max(BLOCKED_MIN);
+        let epoch_seen = self.observed.epoch_seen.map(|(_, at)| at);
+        let reachable_from = |name: &MemberName| {
+            let blocked = self.fresh(name)?.report.connectivity.blocked.as_ref()?;
+            let streamed =
+                self.since(self.observed.last_streaming.get(name).copied().or(epoch_seen));
+            let lasts = self.now.since(streamed) >= delay && !view.standbys.contains_key(name);
+            (blocked.epoch == tenure.epoch && lasts).then_some(&blocked.reachable)
+        };
+        let likely = self.likely(true);
+        let blocked = likely.iter().filter_map(|s| Some((&s.member, reachable_from(&s.member)?)));
+        let standbys = mutually_reachable(blocked.collect());
+        let quorum: Vec<Sealed> =
+            likely.iter().filter(|s| standbys.contains(&s.member)).cloned().collect();
+        // One of them becomes the primary, and needs W others to acknowledge its commits.
+        if quorum.len() <= sync.w as usize
+            || candidate::choose(self.state, &quorum, None, Proof::Quorum).is_err()
+        {
+            return None;
+        }
+        let reason = CloseReason::Unreachable;
+        let wait = self.time_left(reason, FAILOVER_INTERVAL);
+        findings.push(Finding::PrimaryUnreachable {
+            member: tenure.member.clone(),
+            standbys,
+            wait,
+        });
+        wait.is_none().then_some(Change::Close {
+            expect_epoch: tenure.epoch,
+            reason,
+            stopped: false,
+        })
+    }
+
+    /// Whether `member` is the primary that was just closed because its standbys could not connect.
+    pub(super) fn was_unreachable(&self, member: &MemberName) -> bool {
+        let closed = self.state.tenure.as_ref().filter(|tenure| tenure.member == *member);
+        closed.and_then(|t| t.closed.as_ref()).is_some_and(|c| c.reason == CloseReason::Unreachable)
+    }
+
+    /// That primary has the most WAL, so it would win the failover if it were sealed first.
+    pub(super) fn is_excluded(&self, member: &MemberName) -> bool {
+        let closed = self.observed.closed_seen.map_or(self.now, |(_, at)| at);
+        self.was_unreachable(member) && self.now.since(closed) < EXCLUDED_FOR
+    }
+
+    /// Whether a lease was lost so recently that the next short outage must not move the primary again.
+    pub(super) fn is_damped(&self) -> bool {
+        self.time_left(CloseReason::LeaseLost, DAMPING).is_some() && !without(Mutant::NoDamping)
+    }
+
+    /// The rest of `interval` after the last epoch that was closed for `reason`. It uses the history and
+    /// wall time so that it survives an election.
+    fn time_left(&self, reason: CloseReason, interval: Duration) -> Option<Duration> {
+        let last = self.state.history.iter().rev().find(
+            |event| matches!(&event.kind, EventKind::EpochClosed { reason: r, .. } if *r == reason),
+        )?;
+        // A clock that was set back must not extend the interval without bound.
+        let elapsed = Duration::from_millis(self.wall.0.abs_diff(last.at.0));
+        interval.checked_sub(elapsed).filter(|left| !left.is_zero())
+    }
+}
+
+/// Drops the member with the most broken links until all that remain reach each other.
+fn mutually_reachable(
+    mut reachable: BTreeMap<&MemberName, &BTreeSet<MemberName>>,
+) -> BTreeSet<MemberName> {
+    loop {
+        let broken_links = |a: &MemberName| {
+            let reaches = |from: &MemberName, to: &MemberName| {
+                reachable.get(from).is_some_and(|peers| peers.contains(to))
+            };
+            let others = reachable.keys().copied().filter(|b| *b != a);
+            others.filter(|b| !reaches(a, b) || !reaches(b, a)).count()
+        };
+        let worst = reachable.keys().copied().map(|name| (broken_links(name), name)).max();
+        match worst {
+            Some((broken, name)) if broken > 0 => reachable.remove(name),
+            _ => return reachable.into_keys().cloned().collect(),
+        };
+    }
+}
