@@ -91,7 +91,7 @@ impl PgDatabase {
                 "WAL replay is paused; resume it with SELECT pg_wal_replay_resume()".to_owned(),
             ),
             Check::Replay => Verdict::Passed,
-            Check::Write => verdict("PostgreSQL cannot write a file", self.write_files().await),
+            Check::Write => verdict("PostgreSQL cannot write a file", self.probe_writes().await),
             Check::Replication(peer) => match state.members.get(peer) {
                 Some(member) => match self.connect_to_peer(&member.address).await {
                     Verdict::Failed(error) => Verdict::Failed(format!(
@@ -107,7 +107,7 @@ impl PgDatabase {
         }
     }
 
-    async fn write_files(&self) -> Defect {
+    async fn probe_writes(&self) -> Defect {
         let mut session = Session::new(self.target(), STATEMENT_TIMEOUT);
         for dir in [self.settings.layout.pgdata.clone(), self.settings.layout.wal_dir()] {
             let path = dir.join(WRITE_CHECK_FILE);
