@@ -16,6 +16,7 @@ mod agreed;
 mod asked;
 mod bounds;
 mod cases;
+mod catch_up;
 mod explore;
 mod log;
 mod oracle;

@@ -560,7 +560,22 @@ pub const CASES: &[Case] = &[
     )
     .with(Needs::Directed),
     case(
-        Mutant::FollowedEpochCounts,
+        Mutant::FailedPromotionKeepsRank,
+        Finder::Heals,
+        World::Fast,
+        "The primary crashes, and neither it nor the first standby can be promoted: they are chosen \
+         again and again, and the healthy standby never.",
+    )
+    .with(Needs::Directed),
+    case(
+        Mutant::NoCatchUp,
+        Finder::Heals,
+        World::Fast,
+        "The only member that can be promoted lags when the primary crashes: it may lack \
+         acknowledged commits, and never gets them.",
+    )
+    .with(Needs::Directed),
+case(Mutant::FollowedEpochCounts,
         Finder::Kept,
         World::Fast,
         "A standby that lags is told to follow a new primary, cannot reach it, and the new primary \
@@ -632,6 +647,7 @@ pub const KEPT_TWICE: &[(Mutant, &str)] = &[
 /// them only by name.
 pub const FOUND_ELSEWHERE: &[(Mutant, &str)] = &[
     (Mutant::AsyncIsSilenced, MODEL),
+    (Mutant::CatchUpDiverged, MODEL),
     (Mutant::NewestIsSilenced, MODEL),
     (Mutant::NoCompareAndSet, MODEL),
     (Mutant::NoCoverageByRecord, MODEL),

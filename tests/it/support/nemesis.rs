@@ -3,10 +3,12 @@
 //! `strike` begins one on a node, and says how it ends; `plan` draws many from a seed.
 
 mod plan;
+mod promotion;
 mod strike;
 pub mod witnesses;
 
 pub use plan::{Draw, Step, Target, plan};
+pub use promotion::{FailingPromotion, install_promotion_hook};
 pub use strike::{Struck, strike};
 
 macro_rules! faults {
@@ -94,6 +96,7 @@ faults! {
     TableLocked: "a session locks the table and does nothing",
     SlotsDropped: "all replication slots are dropped by hand",
     PromotedByHand: "a standby is promoted by hand",
+    PromotionFails: "the primary crashes, and a standby cannot be promoted",
     Switchover: "an operator switches over",
     Failover: "an operator asks for a failover",
     MemberRestarted: "an operator restarts a member",

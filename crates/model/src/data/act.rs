@@ -55,7 +55,13 @@ pub fn act(next: &mut Next<'_>, i: usize, step: &Step) {
             };
             next.add(Label::Numbered(i, "accepts epoch", epoch), to);
         }
-        Step::Promote(epoch, config) => promote(next, to, i, epoch, config),
+        Step::Promote(epoch, config) => {
+            promote(next, to, i, epoch, config);
+            if next.bounds.catch_up {
+                to.members[i].stop();
+                next.add_fault(Label::Numbered(i, "fails its promotion to", epoch), to);
+            }
+        }
         Step::Confirm(config, list) => confirm(next, to, i, config, list),
         Step::Open(config) => {
             let member = &mut to.members[i];

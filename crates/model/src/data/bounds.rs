@@ -72,6 +72,8 @@ pub struct Bounds {
     pub lose: bool,
     /// Whether a connection may outlive its standby, and confirm late.
     pub half_open: bool,
+    /// Whether promotions may fail, and sealed members may catch up from each other.
+    pub catch_up: bool,
     /// Whether standbys may stream from each other, and be copied from each other.
     pub cascade: bool,
     /// Whether a leader waits for those that a new primary waits for, as long as they are not lost

@@ -29,6 +29,7 @@ const BASE: Bounds = Bounds {
     lose: false,
     half_open: false,
     cascade: false,
+    catch_up: false,
     patient: false,
     forgiving: false,
     ahead: 0,
@@ -102,6 +103,7 @@ fn quick() -> Vec<Case> {
             Bounds { members: 2, changes: 1, choice: Choice::WithAsync, ..LONG },
         ),
         safe("data-cascade", Bounds { cascade: true, faults: 1, wipe: true, ..BASE }),
+        safe("data-catch-up", Bounds { catch_up: true, ..BASE }),
         safe("data-operations", Bounds { operations: 1, ..BASE }),
         safe("data-early", EARLY),
         safe("data-early-faults", Bounds { early: true, faults: 1, ..all_faults }),
@@ -147,6 +149,7 @@ fn full() -> Vec<Case> {
             "data-full-early-two-confirm",
             Bounds { write_quorum: 2, half_open: true, faults: 1, crash: true, ..EARLY },
         ),
+        safe("data-full-catch-up", Bounds { catch_up: true, ahead: 1, ..LONG }),
         heals("data-full-heals-crashes", Bounds { last_epoch: 4, ..crash }),
         heals("data-full-heals-loss", Bounds { last_epoch: 4, ..LOSES }),
     ]
@@ -183,6 +186,11 @@ fn mutants() -> Vec<Case> {
             Bounds { choice: Choice::Planned, ..ahead },
         ),
         without("data-without-epoch-of-holder", Mutant::AnyHolderCovers, LONG),
+        without(
+            "data-catch-up-without-prefix",
+            Mutant::CatchUpDiverged,
+            Bounds { catch_up: true, writes: 2, ..ahead },
+        ),
         without("data-without-lineage", Mutant::ForeignEpochIsPrefix, ahead),
         without(
             "data-without-proof-of-copy",

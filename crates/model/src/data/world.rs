@@ -270,6 +270,9 @@ impl Next<'_> {
         }
         let step = self.tables.step(i, &member);
         act::act(self, i, &step);
+        if self.bounds.catch_up {
+            super::catch_up::catch_up(self, i);
+        }
         match member.run {
             Run::Following { source, .. } => {
                 self.stream(i, usize::from(source));

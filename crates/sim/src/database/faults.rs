@@ -24,6 +24,8 @@ pub(super) struct Active {
     /// Whether the postmaster stands still until it is killed.
     hung: bool,
     replay_held: bool,
+    /// Whether promotions fail until the end of the run.
+    never_promotes: bool,
     /// Since when the machine is suspended.
     suspended: Option<BootTime>,
     /// The last snapshot of the data directory and the record.
@@ -94,6 +96,9 @@ impl Machine {
                     let member = member_meant(*to);
                     let meant = |name: &str| member.is_none() || member == member_of(name);
                     server.stick_senders(now, true, meant);
+                }
+                Kind::FailingPromotion { permanent: true, .. } => {
+                    inner.active.never_promotes = true
                 }
                 Kind::WipeDisk { what, .. } => wipe(inner, *what),
                 Kind::DamageWal { records, .. } => {
@@ -169,6 +174,13 @@ impl Machine {
                 _ => {}
             }
         });
+    }
+
+    /// Whether a promotion fails now.
+    pub(super) fn fails_promotion(&self) -> bool {
+        let fails = |kind: &Kind| matches!(kind, Kind::FailingPromotion { .. });
+        let inner = self.lock();
+        inner.active.never_promotes || inner.active.kinds.values().any(fails)
     }
 
     /// Whether PostgreSQL's settings cannot be changed.

@@ -17,6 +17,9 @@ use crate::raft::AsyncRuntime as _;
 
 impl SimDatabase {
     pub(super) async fn promote(&self, epoch: Epoch, sync: &SyncConfig) -> Result<Lineage, Error> {
+        if self.machine.fails_promotion() {
+            return Err(Error::Failed("could not create file \"promote\"".to_owned()));
+        }
         let mut server = Session(&self.machine);
         let lineage = promote::promote::<Rt, _>(&self, &mut server, epoch, sync).await?;
         self.machine.trace(|| format!("it is promoted in epoch {epoch}"));

@@ -95,6 +95,7 @@ fn named(kind: &mut Kind) -> Vec<&mut Who> {
         | Kind::DamageWal { node, .. }
         | Kind::Snapshot { node }
         | Kind::Revert { node }
+        | Kind::FailingPromotion { node, .. }
         | Kind::FailingSettings { node }
         | Kind::StuckReplay { node } => vec![node],
     }

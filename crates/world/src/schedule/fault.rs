@@ -241,6 +241,14 @@ pub enum Kind {
         /// Where.
         node: Who,
     },
+    /// Every promotion on the node fails, as with a required hook that declines.
+    FailingPromotion {
+        /// Where.
+        node: Who,
+        /// Whether it outlasts the horizon: the cluster has to heal with another primary.
+        #[serde(default)]
+        permanent: bool,
+    },
     /// A session on a standby holds up replay. Lasts.
     StuckReplay {
         /// Where.
@@ -267,6 +275,7 @@ impl Kind {
                 | Kind::KillGuard { .. }
                 | Kind::StopByHand { .. }
                 | Kind::HangPostmaster { .. }
+                | Kind::FailingPromotion { permanent: true, .. }
                 | Kind::Snapshot { .. }
                 | Kind::WallStep { .. }
                 | Kind::BootJump { .. }

@@ -288,6 +288,11 @@ fn hands(rng: &mut Rng, shape: Shape, at: u64) -> Scene {
                 true => Kind::FailingSettings { node },
                 false => Kind::Pause { node, processes: Processes::Postmaster },
             };
+            let declines = Kind::FailingPromotion { node: Who::Standby(0), permanent: false };
+            let s = match stands % 2 {
+                0 => s.fault(Fault::at(at, declines).lasting(stands)),
+                _ => s,
+            };
             let held_up = Fault::at(at, kind).lasting(stands).on(Event::Active, rng.below(4));
             match rng.percent(40) {
                 true => s.act(at + 1, None, Act::Switchover { target: Who::Standby(rng.index(2)) }),

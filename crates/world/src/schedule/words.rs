@@ -151,6 +151,9 @@ impl fmt::Display for Kind {
                 write!(f, "the walsender of {node} to {to} is stuck")
             }
             Kind::FailingSettings { node } => write!(f, "settings of {node} cannot be changed"),
+            Kind::FailingPromotion { node, permanent } => {
+                write!(f, "promotions of {node} fail{}", if *permanent { " for good" } else { "" })
+            }
             Kind::StuckReplay { node } => write!(f, "a session on {node} holds up replay"),
         }
     }

@@ -14,7 +14,7 @@ use super::super::node::Node;
 use super::super::operator;
 use super::super::process::Proc;
 use super::super::tree::Tree;
-use super::{Fault, witnesses};
+use super::{FailingPromotion, Fault, witnesses};
 
 /// Longest wait for something that a cluster in trouble may not do.
 const TRY: Duration = Duration::from_secs(5);
@@ -42,6 +42,7 @@ pub struct Struck {
     line: Option<LongLine>,
     flaps: Option<tokio::task::JoinHandle<()>>,
     is_paused: bool,
+    promotion: Option<FailingPromotion>,
 }
 
 impl Struck {
@@ -60,6 +61,7 @@ impl Struck {
             line: None,
             flaps: None,
             is_paused: false,
+            promotion: None,
         }
     }
 
@@ -71,7 +73,7 @@ impl Struck {
     /// Whether there is something to end.
     pub fn lasts(&self) -> bool {
         let disk = self.is_full || self.is_hung;
-        let person = self.is_paused || self.is_clock_set;
+        let person = self.promotion.is_some() || self.is_paused || self.is_clock_set;
         let network = !self.cut.is_empty() || self.line.is_some();
         let others = self.is_down || network || disk || person;
         others || !(self.frozen.is_empty() && self.programs.is_empty() && self.held.is_empty())
@@ -80,6 +82,7 @@ impl Struck {
     /// Ends it. A daemon that was kept away is started by whoever supervises.
     pub async fn end(self, cluster: &Cluster, disks: &[Option<HangingDisk>]) {
         drop(self.line);
+        drop(self.promotion);
         if let Some(flaps) = self.flaps {
             flaps.abort();
         }
@@ -259,6 +262,15 @@ pub async fn strike(
             by_hand(node, all).await?;
         }
         Fault::PromotedByHand => drop(by_hand(node, "SELECT pg_promote(false)").await?),
+        Fault::PromotionFails => {
+            let primary = cluster.node_of(&cluster.status().await?.primary()?);
+            let standby = match node.index == primary.index {
+                true => cluster.member_nodes().iter().find(|other| other.index != node.index)?,
+                false => node,
+            };
+            struck.promotion = Some(FailingPromotion::of(cluster, standby));
+            signal(primary.find_tree(), &["postgres -D"], libc::SIGKILL)?;
+        }
         Fault::Switchover => ask(cluster, &["switchover", "--to", &node.member, "--yes"]).await,
         Fault::Failover => ask(cluster, &["failover", "--yes", "--no-wait"]).await,
         Fault::MemberRestarted => {
