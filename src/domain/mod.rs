@@ -117,6 +117,8 @@ mod plan_modes_test;
 #[cfg(test)]
 mod plan_test;
 #[cfg(test)]
+mod readiness_test;
+#[cfg(test)]
 mod reconcile_test;
 #[cfg(test)]
 mod rescue_test;

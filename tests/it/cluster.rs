@@ -41,6 +41,7 @@ mod operators;
 mod page;
 mod partitions;
 mod postgres_features;
+mod readiness;
 mod refusals;
 mod rescue;
 mod restarts;

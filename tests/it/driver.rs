@@ -9,6 +9,7 @@ mod full;
 mod harness;
 mod left;
 mod life;
+mod readiness;
 mod returns;
 mod sessions;
 mod settings;

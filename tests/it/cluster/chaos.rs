@@ -174,6 +174,9 @@ fn it_survives_and_heals() {
             ..Options::default()
         };
         let cluster = Cluster::prepare_on("chaos", network, &options);
+        if dir.is_some() {
+            nemesis::install_promotion_hook(&cluster);
+        }
         // One that can be full, or stand still. A short run has none: its nodes are all on real disks.
         let image = cluster.dir().join("disk.image");
         let disk =
@@ -187,6 +190,7 @@ fn it_survives_and_heals() {
         let length = Duration::from_secs(seconds);
         let fits = |fault: &Fault| match fault {
             Fault::Upgraded => false,
+            Fault::PromotionFails => dir.is_some(),
             // Nobody replaces a controller in the middle of an upgrade.
             Fault::StoreDamaged => released.is_none(),
             // It would take up all of a short run.

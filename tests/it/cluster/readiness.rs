@@ -1,0 +1,146 @@
+//! Failed promotions, replaced binaries, and the failover readiness checks.
+
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use crate::support::nemesis::{FailingPromotion, install_promotion_hook};
+use crate::support::{Cluster, HEAL, Node, Options, postgres_program, put, until};
+
+/// Waits until the output of a command has all of these texts.
+async fn until_shown(cluster: &Cluster, command: &[&str], texts: &[&str]) {
+    until(&format!("hactl {command:?} shows {texts:?}"), HEAL, || async {
+        let answer = cluster.hactl(command).await;
+        let words: Vec<&str> =
+            answer.stdout.split_whitespace().chain(answer.stderr.split_whitespace()).collect();
+        let output = words.join(" ");
+        texts.iter().all(|text| output.contains(text)).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_standby_catches_up_from_one_that_cannot_be_promoted() {
+    let options = Options::default();
+    let cluster = Cluster::prepare("catch_up", &options);
+    install_promotion_hook(&cluster);
+    cluster.bring_up(&options).await;
+    let (primary, standbys) = (cluster.primary().await, cluster.standbys().await);
+    let (ahead, behind) = (standbys[0], standbys[1]);
+    let slot = format!("FROM pg_replication_slots WHERE slot_name = 'quorate_{}'", behind.member);
+    let source = cluster.superuser(ahead.index).await;
+    until("the standbys have slots for each other", HEAL, || async {
+        (source.must(&format!("SELECT count(*) {slot}")).await == "1").then_some(())
+    })
+    .await;
+    drop(source);
+    let _always = FailingPromotion::of(&cluster, ahead);
+    let at_first = FailingPromotion::of(&cluster, behind);
+
+    eprintln!("-- only the standby that cannot be promoted acknowledges the last commit");
+    let conn = cluster.superuser(primary.index).await;
+    let sender = conn.must(&format!("SELECT active_pid {slot}")).await.parse().expect("a pid");
+    primary.tree().inner(sender).expect("the WAL sender").freeze().await;
+    conn.must("CREATE TABLE acknowledged AS SELECT generate_series(1, 1000)").await;
+    primary.kill_everything().await;
+
+    eprintln!("-- both are tried, and their errors are shown");
+    until_shown(&cluster, &["doctor"], &["promotion failed", "before_promotion"]).await;
+    until_shown(&cluster, &["explain"], &["promotion failed"]).await;
+    until_shown(&cluster, &["history"], &[&format!("granted to {}", behind.member)]).await;
+
+    drop(at_first);
+    assert_eq!(cluster.primary().await.member, behind.member);
+    let conn = cluster.superuser(behind.index).await;
+    assert_eq!(conn.must("SELECT count(*) FROM acknowledged").await, "1000");
+    until_shown(&cluster, &["history"], &["fetched WAL up to"]).await;
+}
+
+/// A node's own PostgreSQL installation: links to the machine's, but for the files that tests replace.
+struct Installation {
+    server: PathBuf,
+    libdir: PathBuf,
+}
+
+impl Installation {
+    fn link(cluster: &Cluster, node: &Node) -> Installation {
+        let original = postgres_program("postgres").canonicalize().expect("postgres");
+        let prefix = original.ancestors().nth(2).expect("a prefix");
+        let root = cluster.dir().join(format!("pg-{}", node.name));
+        // PostgreSQL finds its other directories relative to the executable. Debian keeps the shared
+        // files outside of the prefix.
+        let own = match prefix.ancestors().nth(3).filter(|_| !prefix.join("share").exists()) {
+            Some(usr) => {
+                std::fs::create_dir(&root).expect("mkdir");
+                symlink(usr.join("share"), root.join("share")).expect("a link");
+                root.join(prefix.strip_prefix(usr).expect("an ancestor"))
+            }
+            None => root,
+        };
+        std::fs::create_dir_all(own.parent().expect("a parent")).expect("mkdir");
+        let linked = Command::new("cp").arg("-rs").arg(prefix).arg(&own).status().expect("cp");
+        assert!(linked.success());
+        let libdirs = ["lib", "lib/postgresql"].map(|dir| own.join(dir));
+        let libdir = libdirs.into_iter().find(|dir| dir.join("libpqwalreceiver.so").exists());
+        let server = own.join("bin/postgres");
+        replace(&server);
+
+        let config = std::fs::read_to_string(node.config()).expect("a configuration");
+        let kept: Vec<&str> = config.lines().filter(|line| !line.starts_with("bin_dir")).collect();
+        let config = format!("{}\nbin_dir = \"{}/bin\"\n", kept.join("\n"), own.display());
+        put(&node.config(), &config, 0o644);
+        Installation { server, libdir: libdir.expect("PostgreSQL's libraries") }
+    }
+}
+
+/// Replaces a file with a copy of itself, as a package manager would.
+fn replace(file: &Path) {
+    let new = file.with_extension("new");
+    // In a process of its own: a child that inherited our open file would make it "text file busy".
+    assert!(Command::new("cp").arg(file).arg(&new).status().expect("cp").success());
+    std::fs::rename(&new, file).expect("rename");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn standbys_prove_their_readiness_and_restart_after_an_update() {
+    let options = Options { prepared: false, ..Options::default() };
+    let cluster = Cluster::prepare("readiness", &options);
+    let installations: Vec<_> =
+        cluster.nodes.iter().map(|node| Installation::link(&cluster, node)).collect();
+    cluster.bring_up(&options).await;
+    let (primary, standbys) = (cluster.primary().await, cluster.standbys().await);
+    let (lacking, paused) = (standbys[0], standbys[1]);
+    let servers: Vec<_> = cluster.nodes.iter().map(|node| node.tree().postmaster()).collect();
+
+    eprintln!("-- an update is installed everywhere, and one standby lacks an extension");
+    std::fs::remove_file(installations[lacking.index].libdir.join("citext.so")).expect("citext");
+    cluster.superuser(primary.index).await.must("CREATE EXTENSION citext").await;
+    for installation in &installations {
+        replace(&installation.server);
+    }
+    until("both standbys have restarted", HEAL, || async {
+        standbys.iter().all(|node| !servers[node.index].is_alive()).then_some(())
+    })
+    .await;
+    cluster.healed().await;
+    until_shown(&cluster, &["history"], &["binaries replaced"]).await;
+    let replaced = format!("{}: binaries-replaced", primary.member);
+    until_shown(&cluster, &["doctor"], &[&replaced, "could not access file", "citext"]).await;
+    let to_lacking = ["switchover", "--to", &lacking.member, "--dry-run"];
+    until_shown(&cluster, &to_lacking, &["not ready to be promoted", "citext"]).await;
+
+    eprintln!("-- paused replay refuses a switchover until it is resumed");
+    let conn = cluster.superuser(paused.index).await;
+    conn.must("SELECT pg_wal_replay_pause()").await;
+    let to_paused = ["switchover", "--to", &paused.member, "--dry-run"];
+    until_shown(&cluster, &to_paused, &["WAL replay is paused"]).await;
+    conn.must("SELECT pg_wal_replay_resume()").await;
+
+    eprintln!(
+        "-- a rolling restart finishes the update, and hands over to the standby that is ready"
+    );
+    assert!(servers[primary.index].is_alive(), "the primary was restarted automatically");
+    let answer = cluster.hactl(&["restart", "--rolling", "--pending", "--yes"]).await;
+    assert_eq!(answer.code, 0, "{answer:?}");
+    assert_eq!(cluster.primary().await.member, paused.member);
+}

@@ -1,0 +1,81 @@
+//! The failover readiness checks against a real primary and standby.
+
+use std::os::unix::fs::PermissionsExt;
+
+use quorate::agent::driver::Database;
+use quorate::domain::fixture_test::Bench;
+use quorate::domain::readiness::{Check, Verdict};
+
+use super::harness::*;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_check_fails_with_the_error_of_postgresql() {
+    let site = Site::new();
+    let (a, _, lineage) = first_primary(&site).await;
+    let b = site.member("b").await;
+    b.copy(&a.duty(2, &lineage)).await;
+    b.streams(2).await;
+    let mut state = Bench::active("a b", 1).state().clone();
+    state.members.get_mut(&a.name).unwrap().address = a.address();
+    let (b, state) = (&b, &state);
+    let passes = async |check: &Check| {
+        let passed = || async {
+            (b.db.check_readiness(check, state).await == Verdict::Passed).then_some(())
+        };
+        eventually(&format!("{check:?} passes"), passed).await;
+    };
+    let fails = async |check: &Check, text: &str| {
+        let failed = || async {
+            let Verdict::Failed(error) = b.db.check_readiness(check, state).await else {
+                return None;
+            };
+            error.contains(text).then_some(())
+        };
+        eventually(&format!("{check:?} fails with {text:?}"), failed).await;
+    };
+
+    let found = settled("the installation", || b.db.check_installation(true)).await;
+    assert_eq!((found.replaced, found.receiver_error, found.defect), (Vec::new(), None, None));
+    assert!(found.databases.contains(&"postgres".to_owned()));
+    assert!(!found.databases.contains(&"template0".to_owned()));
+    let (replication, database) =
+        (Check::Replication(a.name.clone()), Check::Database("postgres".to_owned()));
+    for check in [&Check::Replay, &Check::Write, &replication, &database] {
+        passes(check).await;
+    }
+    let dropped = Check::Database("dropped".to_owned());
+    assert_eq!(b.db.check_readiness(&dropped, state).await, Verdict::Unknown);
+
+    let wal = b.settings.layout.wal_dir();
+    std::fs::set_permissions(&wal, std::fs::Permissions::from_mode(0o500)).unwrap();
+    fails(&Check::Write, "Permission denied").await;
+    std::fs::set_permissions(&wal, std::fs::Permissions::from_mode(0o700)).unwrap();
+    passes(&Check::Write).await;
+    assert!(!wal.join("pgsql_tmp.quorate").exists());
+
+    let mut primary = a.session();
+    let user = a.settings.keyring.logins.now().replication.user().to_owned();
+    primary.query(&format!("ALTER ROLE \"{user}\" NOLOGIN")).await.unwrap();
+    fails(&replication, "is not permitted to log in").await;
+    primary.query(&format!("ALTER ROLE \"{user}\" LOGIN")).await.unwrap();
+
+    // A collation counts once something uses it.
+    let stale = "CREATE COLLATION public.stale (locale = 'C'); \
+                 CREATE TABLE public.sorted (name text COLLATE public.stale); \
+                 UPDATE pg_collation SET collversion = '0.1' WHERE collname = 'stale'";
+    primary.query(stale).await.unwrap();
+    fails(&database, "collation \"stale\" was created using version 0.1").await;
+    primary.query("DROP TABLE public.sorted").await.unwrap();
+    passes(&database).await;
+
+    let newer = "CREATE EXTENSION citext SCHEMA public; \
+                 UPDATE pg_extension SET extversion = '99.0' WHERE extname = 'citext'";
+    primary.query(newer).await.unwrap();
+    fails(&database, "extension \"citext\" has version 99.0").await;
+
+    if a.major() >= 15 {
+        let other = "UPDATE pg_database SET datcollversion = '0.2' WHERE datname = 'template1'";
+        primary.query(other).await.unwrap();
+        fails(&Check::Database("template1".to_owned()), "version").await;
+    }
+}
