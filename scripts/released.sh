@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
-# Prints the directory with the programs of the released version, which are built once.
-# RELEASED names its commit; QUORATE_RELEASED_BIN names programs that are there already.
+# Prints the directory with the programs of a release, which are built once.
+# RELEASED names its commit, by default the latest; QUORATE_RELEASED_BIN names programs that are there already.
 set -euo pipefail
 # shellcheck source=scripts/lib.sh
 . "$(dirname "$0")/lib.sh"
 cd "$root"
 
-released=${RELEASED:-28092b2}
+released=${RELEASED:-b3ad1af}
 place=$CARGO_TARGET_DIR/released-$released
 if [ -z "${QUORATE_RELEASED_BIN:-}" ] && [ ! -x "$place/target/debug/hanode" ]; then
   warn "building the released version $released in $place"

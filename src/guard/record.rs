@@ -92,3 +92,17 @@ impl Record {
         File::open(run_dir)?.sync_all()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A guard outlives the daemon that started it, so an upgraded daemon reads its record.
+    #[test]
+    fn the_record_of_release_b3ad1af_is_read() {
+        let file = include_str!("../../tests/released/b3ad1af/guard.json");
+        let record: Record = serde_json::from_str(file).unwrap();
+        assert_eq!(record.fencing, Some(FencingKind::PidNamespace));
+        assert!(record.init_pid.is_some() && record.init_starttime.is_some());
+    }
+}

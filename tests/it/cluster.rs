@@ -43,6 +43,7 @@ mod partitions;
 mod postgres_features;
 mod readiness;
 mod refusals;
+mod released_interface;
 mod rescue;
 mod restarts;
 mod returns;

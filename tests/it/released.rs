@@ -25,6 +25,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
+mod b3ad1af;
 mod export;
 mod programs;
 mod repository;
@@ -34,6 +35,12 @@ type Types = TypeConfig<BootRuntime>;
 
 fn dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released")
+}
+
+/// Whether a directory has the programs of release 28092b2, the only one without a proxy.
+pub fn is_first_release(programs: &Path) -> bool {
+    let mut hanode = std::process::Command::new(programs.join("hanode"));
+    !hanode.args(["help", "proxy"]).output().expect("the released hanode").status.success()
 }
 
 fn read(name: &str) -> String {
@@ -149,13 +156,16 @@ fn messages_are_understood_both_ways() {
 #[test]
 fn files_are_read_as_they_were() {
     let differs = |old: &str, new: Value| missing(&json(old), &new, "");
-    let record = read("member.json");
-    assert_eq!(differs(&record, again::<MemberRecord>(&record).1), None);
-    let run = read("run.json");
-    assert_eq!(differs(&run, again::<RunState>(&run).1), None);
-    let join: JoinFile = toml::from_str(&read("join.toml")).unwrap_or_else(|e| panic!("{e}"));
-    let then: toml::Table = read("join.toml").parse().unwrap();
-    assert_eq!(toml::Table::try_from(&join).unwrap(), then);
+    for release in ["", "b3ad1af/"] {
+        let record = read(&format!("{release}member.json"));
+        assert_eq!(differs(&record, again::<MemberRecord>(&record).1), None);
+        let run = read(&format!("{release}run.json"));
+        assert_eq!(differs(&run, again::<RunState>(&run).1), None);
+        let text = read(&format!("{release}join.toml"));
+        let join: JoinFile = toml::from_str(&text).unwrap_or_else(|e| panic!("{e}"));
+        let then: toml::Table = text.parse().unwrap();
+        assert_eq!(toml::Table::try_from(&join).unwrap(), then);
+    }
 }
 
 #[test]
@@ -188,10 +198,12 @@ fn clients_of_before_are_served() {
             }
         }
     }
-    let then = read("protobuf.txt");
-    let gone: Vec<&str> = then.lines().filter(|line| !now.contains(*line)).collect();
-    assert_eq!(gone, [""; 0], "these are gone or changed");
-    assert!(then.lines().count() > 300);
+    for file in ["protobuf.txt", "b3ad1af/protobuf.txt"] {
+        let then = read(file);
+        let gone: Vec<&str> = then.lines().filter(|line| !now.contains(*line)).collect();
+        assert_eq!(gone, [""; 0], "{file}: these are gone or changed");
+        assert!(then.lines().count() > 300);
+    }
 }
 
 fn message(place: &str, m: &DescriptorProto, out: &mut BTreeSet<String>) {

@@ -374,6 +374,14 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_archive_state_of_release_b3ad1af_is_read() {
+        let file = include_str!("../../../tests/released/b3ad1af/archive.json");
+        let book: Book = serde_json::from_str(file).unwrap();
+        assert!(book.system_id.is_some());
+        assert_eq!(book.known.map(|known| known.epoch), Some(book.segments_of));
+    }
+
+    #[test]
     fn what_is_not_known_of_the_archive_is_not_taken_for_nothing() {
         let (epoch, until, start) = (Epoch(3), Lsn(5 << 20), Lsn(0));
         let (histories, hole) = (Timeline(3), Reverse(None));

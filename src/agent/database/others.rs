@@ -449,6 +449,14 @@ mod tests {
     }
 
     #[test]
+    fn the_slots_of_release_b3ad1af_are_read() {
+        let file = include_str!("../../../tests/released/b3ad1af/slots.json");
+        let ledger: Ledger = serde_json::from_str(file).unwrap();
+        assert!(ledger.system_id.is_some());
+        assert_eq!(ledger.slots["outside"], Origin::Led);
+    }
+
+    #[test]
     fn a_tools_slot_is_kept_as_on_the_primary() {
         let (old, new) = ([physical("tool", 10)], [physical("tool", 30)]);
         assert_eq!(look(view(&[], &new), &[], IDLE), [Step::Make]);

@@ -36,6 +36,11 @@ fn the_file_of_the_released_version_is_read() {
     let kept: Kept = serde_json::from_str(file).unwrap();
     assert_eq!(kept.good.unwrap().settings.parameters["work_mem"], "8MB");
     assert_eq!(kept.started.unwrap().revision, 1);
+
+    let file = include_str!("../../../tests/released/b3ad1af/settings.json");
+    let kept: Kept = serde_json::from_str(file).unwrap();
+    assert_eq!(kept.good.unwrap().settings.parameters["work_mem"], "8MB");
+    assert_eq!(kept.started.unwrap().revision, 6);
 }
 
 #[test]

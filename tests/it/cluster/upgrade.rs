@@ -1,9 +1,12 @@
-//! A cluster of the released version is upgraded node by node, while clients write.
+//! A cluster of a released version is upgraded node by node, while clients write.
 
 use std::path::PathBuf;
 use std::time::Instant;
 
-use crate::support::{Cluster, HEAL, Mode, Node, Options, until, until_seen};
+use quorate::domain::level::Level;
+
+use crate::released::is_first_release;
+use crate::support::{Cluster, HEAL, Mode, Node, Options, restored, until, until_seen};
 
 /// Names the directory with the programs of the released version: `scripts/upgrade-test.sh` builds
 /// them.
@@ -19,10 +22,16 @@ async fn logged(nodes: &[&Node], sentence: &str) {
 #[ignore = "needs the programs of the released version: scripts/upgrade-test.sh"]
 async fn a_cluster_is_upgraded_node_by_node() {
     let dir = std::env::var_os(RELEASED).unwrap_or_else(|| panic!("set {RELEASED}"));
-    let released = PathBuf::from(dir).join("hanode");
+    let dir = PathBuf::from(dir);
+    let (released, is_first) = (dir.join("hanode"), is_first_release(&dir));
     // However slow the machine is, a daemon is back before the lease of its member ends.
     let timing = vec!["ttl_ms = 60000".to_owned(), "suspect_ms = 50000".to_owned()];
-    let options = Options { timing, ..Options::default() };
+    let mut options = Options { timing, ..Options::default() };
+    let repository = restored::place();
+    let backup = restored::section(repository.path(), 24);
+    if !is_first {
+        (options.proxies, options.member) = (true, vec![backup.clone()]);
+    }
     let cluster = Cluster::prepare("a_cluster_is_upgraded_node_by_node", &options);
     for node in &cluster.nodes {
         node.install(Some(released.clone()));
@@ -31,6 +40,15 @@ async fn a_cluster_is_upgraded_node_by_node() {
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh), cluster.writer(Mode::Held)];
     cluster.rows_flow(15).await;
+    if !is_first {
+        eprintln!("-- the released version takes the base backup that is restored at the end");
+        let config = cluster.nodes[0].config();
+        let list = ["backup", "list", "-o", "json", "--config", config.to_str().expect("UTF-8")];
+        until("a base backup is listed", HEAL, || async {
+            cluster.hactl(&list).await.stdout.contains("\"id\"").then_some(())
+        })
+        .await;
+    }
 
     for node in &cluster.nodes {
         eprintln!("-- {} is upgraded", node.name);
@@ -55,7 +73,7 @@ async fn a_cluster_is_upgraded_node_by_node() {
 
     eprintln!("-- all are new: what is new may be used, and the old version is refused");
     let all: Vec<&Node> = cluster.nodes.iter().collect();
-    logged(&all, "all nodes know the features of this level").await;
+    logged(&all, &format!("they are used to={}", Level::KNOWN)).await;
     eprintln!(
         "-- and what was said in clear text is encrypted now, without a restart of PostgreSQL"
     );
@@ -71,17 +89,27 @@ async fn a_cluster_is_upgraded_node_by_node() {
         (primary.must(sql).await == "t").then_some(())
     })
     .await;
-    // Old nodes were spoken with a moment ago: whoever may need plain connections is named.
-    let answer = cluster.hactl(&["access", "encryption", "required"]).await;
-    assert!(answer.stderr.contains("rule: access.nodes-encrypt"), "{answer:?}");
+    if is_first {
+        // Old nodes were spoken with a moment ago: whoever may need plain connections is named.
+        let answer = cluster.hactl(&["access", "encryption", "required"]).await;
+        assert!(answer.stderr.contains("rule: access.nodes-encrypt"), "{answer:?}");
+    }
     let standby = cluster.standbys().await[0];
     standby.terminate_daemon().await;
     standby.install(Some(released));
     standby.start();
-    logged(&[standby], "has format 2, and this version reads 1").await;
+    let refusal = match is_first {
+        true => "has format 2, and this version reads 1".to_owned(),
+        false => format!("uses features of level {}", Level::KNOWN),
+    };
+    logged(&[standby], &refusal).await;
     standby.wait_end(HEAL).await;
     standby.install(None);
     standby.start();
     let verdict = cluster.judge(writers, since).await;
     assert!(verdict.acknowledged > 100, "{verdict:?}");
+    if !is_first {
+        restored::is_sent(&cluster).await;
+        restored::has_all_rows(&cluster, repository.path(), &backup).await;
+    }
 }

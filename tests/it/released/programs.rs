@@ -129,7 +129,11 @@ fn options(name: &str) -> BTreeMap<String, BTreeSet<String>> {
 #[test]
 fn commands_and_options_are_only_added() {
     let now = BTreeMap::from(["hactl", "hanode"].map(|name| (name, options(name))));
-    let then = read("options.txt");
+    let mut then = read("options.txt");
+    let released = std::env::var_os("QUORATE_RELEASED_BIN").map(PathBuf::from);
+    if !released.is_some_and(|programs| super::is_first_release(&programs)) {
+        then.push_str(&read("b3ad1af/options.txt"));
+    }
     assert!(then.lines().count() > 40);
     for line in then.lines() {
         let (command, all) = line.split_once(':').unwrap_or_else(|| panic!("{line}"));

@@ -15,7 +15,7 @@ use quorate::rescue::file::Saved;
 use quorate::rescue::receipt::Receipt;
 use tempfile::TempDir;
 
-use super::dir;
+use super::{dir, json, missing};
 use crate::raft_group::{Rt, SHORT, add, run, until};
 
 /// The one controller of a group has nobody to talk to.
@@ -35,8 +35,17 @@ impl Transport for Nobody {
 
 #[test]
 fn a_controller_goes_on_from_its_store() {
+    start_controller_from("controller.tar.gz");
+}
+
+#[test]
+fn a_controller_starts_from_the_store_of_b3ad1af() {
+    start_controller_from("b3ad1af/controller.tar.gz");
+}
+
+fn start_controller_from(archive: &str) {
     let place = TempDir::new().unwrap();
-    let unpack = ["-xzf".into(), dir().join("controller.tar.gz"), "-C".into(), place.path().into()];
+    let unpack = ["-xzf".into(), dir().join(archive), "-C".into(), place.path().into()];
     assert!(Command::new("tar").args(unpack).status().expect("tar").success());
     let known = read_learned(place.path()).unwrap();
     assert_eq!((known.len(), known[0].id, known[0].name.as_str()), (1, 1, "n1"));
@@ -47,6 +56,11 @@ fn a_controller_goes_on_from_its_store() {
     let engine: Arc<dyn KvEngine> = Arc::new(engine);
     let found = offline::read(&engine).unwrap_or_else(|e| panic!("{e}"));
     assert_eq!(found.state, saved.state, "log and snapshot give another state");
+    // Comparing parsed states would miss a field that is dropped, or added without a feature level.
+    let text = std::fs::read_to_string(place.path().join("main.snapshot")).unwrap();
+    let then = &json(text.split_once('\n').unwrap().1)["state"];
+    let now = serde_json::to_value(&found.state).unwrap();
+    assert_eq!(missing(then, &now, "").or_else(|| missing(&now, then, "")), None);
     assert_eq!((found.last, found.generation), ((saved.term, saved.index), Generation::FIRST));
     assert_eq!((found.node_id, found.control_plane.as_str()), (1, saved.control_plane.as_str()));
     assert!(found.vote_term >= found.last.0);

@@ -1,0 +1,58 @@
+//! Options, metrics and files that release b3ad1af added.
+
+use quorate::config::{Config, ProxyHost};
+use quorate::domain::backup::Note;
+use quorate_http::metrics::TABLE;
+
+use super::{again, dir, json, missing, read};
+use crate::support::put;
+
+#[test]
+fn every_option_is_accepted() {
+    let file = |name: &str| dir().join("b3ad1af").join(name);
+    for name in ["hanode.toml", "backup-tool.toml"] {
+        let config = Config::load(&file(name)).unwrap_or_else(|e| panic!("{e}"));
+        assert!(config.backup.is_some(), "{name}");
+    }
+    // A file with an API token must be private, and git does not keep that mode.
+    let place = tempfile::tempdir().unwrap();
+    let private = place.path().join("proxy.toml");
+    put(&private, &read("b3ad1af/proxy.toml"), 0o600);
+    let host = ProxyHost::load(&private).unwrap_or_else(|e| panic!("{e}"));
+    assert_eq!(host.expect("a standalone proxy").proxy.clusters[0].rw_port, Some(6432));
+}
+
+/// An added label would split the series that dashboards and alerts select.
+#[test]
+fn every_metric_keeps_its_type_and_labels() {
+    let now: Vec<String> = TABLE
+        .iter()
+        .map(|m| format!("{} {} {}", m.name, m.kind.word(), m.labels).trim_end().to_owned())
+        .collect();
+    let then = read("b3ad1af/metrics.txt");
+    let gone: Vec<&str> = then.lines().filter(|line| !now.iter().any(|m| m == line)).collect();
+    assert_eq!(gone, [""; 0], "these metrics are gone or changed");
+    assert_eq!(then.lines().count(), 67);
+}
+
+#[test]
+fn the_archiving_progress_of_a_member_is_read() {
+    let text = read("b3ad1af/backup.json");
+    assert_eq!(missing(&json(&text), &again::<Note>(&text).1, ""), None);
+}
+
+/// An unreadable `secret.json` is ignored, and only that file has the previous secret.
+#[test]
+fn the_previous_secret_is_still_known() {
+    let place = tempfile::tempdir().unwrap();
+    let stored = read("b3ad1af/secret.json");
+    let secrets = json(&stored);
+    let [used, former] = ["used", "former"].map(|key| secrets[key].as_str().unwrap());
+    std::fs::create_dir(place.path().join("n1")).unwrap();
+    put(&place.path().join("n1/secret.json"), &stored, 0o600);
+    put(&place.path().join("secret"), used, 0o600);
+    put(&place.path().join("hanode.toml"), &read("b3ad1af/backup-tool.toml"), 0o644);
+    let config = Config::load(&place.path().join("hanode.toml")).unwrap();
+    let known = quorate::node::known_secrets(&config).unwrap();
+    assert_eq!(known.iter().map(|secret| secret.expose()).collect::<Vec<_>>(), [used, former]);
+}
