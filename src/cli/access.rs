@@ -96,11 +96,11 @@ pub(super) async fn run(mut context: Context, args: &AccessArgs) -> Result<(), F
             output::note(&format!("the key {name} opens nothing any more"))
         }
         Verb::Close => {
+            // A caller without a token cannot read anything once the API is closed.
+            let before = who_keeps_access(&mut context).await?;
             set(&mut context, Some(true), v1::Encryption::Unspecified).await?;
             output::note("the API answers only callers with a key, and hactl on a node")?;
-            let access = access(&mut context).await?;
-            let nodes = context.client.list_nodes().await?.nodes;
-            output::note(&after_closing(&access, &nodes))
+            output::note(&who_keeps_access(&mut context).await.unwrap_or(before))
         }
         Verb::Open => {
             set(&mut context, Some(false), v1::Encryption::Unspecified).await?;
@@ -126,14 +126,16 @@ pub(super) async fn run(mut context: Context, args: &AccessArgs) -> Result<(), F
 }
 
 /// Lists everybody who keeps access: while the API was open, anybody could add a token or a node.
-fn after_closing(access: &v1::GetAccessResponse, nodes: &[v1::Node]) -> String {
+async fn who_keeps_access(context: &mut Context) -> Result<String, Failure> {
+    let access = access(context).await?;
+    let nodes = context.client.list_nodes().await?.nodes;
     let list = |names: Vec<String>| match names.is_empty() {
         true => "none".to_owned(),
         false => names.join(", "),
     };
     let token =
         |key: &v1::AccessKey| format!("{} ({})", key.name, text::of::<v1::AccessRole>(key.role));
-    format!(
+    Ok(format!(
         "These keep their access. Check that you know them all:\n  \
          API tokens: {}\n  nodes: {}\n  unused join files: {}\n\
          The HTTP endpoints /cluster, /history and /config now answer 403. If monitoring such as \
@@ -141,7 +143,7 @@ fn after_closing(access: &v1::GetAccessResponse, nodes: &[v1::Node]) -> String {
         list(access.keys.iter().map(token).collect()),
         list(nodes.iter().map(|node| node.name.clone()).collect()),
         list(access.invited_nodes.clone()),
-    )
+    ))
 }
 
 async fn access(context: &mut Context) -> Result<v1::GetAccessResponse, Failure> {

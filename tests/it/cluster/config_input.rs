@@ -106,4 +106,8 @@ async fn old_clients_and_incomplete_files_lose_no_settings() {
         let shown = cluster.hactl(command).await.stdout;
         assert!(shown.contains("ai.api_key") && !shown.contains("hunter2"), "{shown}");
     }
+
+    eprintln!("-- closing the API succeeds for a caller that it locks out");
+    let closed = cluster.hactl(&["access", "close"]).await;
+    assert!(closed.code == 0 && closed.stderr.contains("nodes: n1"), "{closed:?}");
 }
