@@ -49,7 +49,7 @@ async fn one_node_grows_to_three_and_back_to_one() {
     }
     let (n1, n2, n3) = (&cluster.nodes[0], &cluster.nodes[1], &cluster.nodes[2]);
     n1.start();
-    cluster.healed().await;
+    cluster.features_enabled().await;
     cluster.prepare_database().await;
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh), cluster.writer(Mode::Held)];

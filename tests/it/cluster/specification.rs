@@ -11,12 +11,7 @@ impl Cluster {
     async fn config(&self, arguments: &[&str]) -> Hactl {
         let mut all = vec!["config"];
         all.extend(arguments);
-        // A leader that has only just been elected does not know the parameters yet, and says so.
-        let done = until("a leader that knows the parameters", HEAL, || async {
-            let done = self.hactl(&all).await;
-            (!done.stderr.contains("has told this leader yet")).then_some(done)
-        })
-        .await;
+        let done = self.hactl(&all).await;
         assert_eq!(done.code, 0, "{arguments:?}: {done:?}");
         done
     }

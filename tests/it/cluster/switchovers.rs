@@ -65,7 +65,7 @@ async fn there_and_back_under_load() {
         let before = cluster.healed().await;
         let old = cluster.primary().await;
         let seen = std::fs::read_to_string(old.log()).expect("a log").len();
-        let answer = switch(&cluster, &target).await;
+        let answer = cluster.switchover(&target).await;
         assert_eq!(answer.code, 0, "{answer:?}");
         let after = cluster.healed().await;
         assert_eq!(after.primary(), Some(target), "{after:?}");

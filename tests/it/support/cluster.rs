@@ -116,9 +116,28 @@ impl Cluster {
             node.start();
         }
         self.healed().await;
+        if self.nodes.iter().all(Node::runs_built_daemon) {
+            self.features_enabled().await;
+        }
         if options.prepared {
             self.prepare_database().await;
         }
+    }
+
+    /// Waits until a new cluster has raised its feature level, and is healthy again.
+    ///
+    /// The leader may do so seconds after the cluster first looks healthy. Until then it refuses
+    /// some requests, and afterwards the standbys reconnect under private application names.
+    pub async fn features_enabled(&self) {
+        until("the feature level is raised", HEAL, || async {
+            let status = self.status().await.filter(|status| status.0["repeatable"] == true)?;
+            let conn = self.superuser(self.node_of(&status.primary()?).index).await;
+            let rows = conn.rows("SHOW synchronous_standby_names").await.ok()?;
+            let names = rows.first()?.first()?;
+            (names.is_empty() || names.contains('.')).then_some(())
+        })
+        .await;
+        self.healed().await;
     }
 
     /// Makes an ordinary user and the table of the writers.
@@ -167,7 +186,19 @@ impl Cluster {
     }
 
     /// The same with more in its environment.
+    ///
+    /// A new Raft leader refuses configuration changes until a member has sent it the list of
+    /// parameters. Leadership moves in every test, so that refusal is waited out.
     pub async fn hactl_with(&self, arguments: &[&str], environment: &[(&str, &str)]) -> Hactl {
+        until("the leader knows the parameters", HEAL, || async {
+            let answer = self.hactl_once(arguments, environment).await;
+            let is_early = answer.code != 0 && answer.stderr.contains("has told this leader yet");
+            (!is_early).then_some(answer)
+        })
+        .await
+    }
+
+    async fn hactl_once(&self, arguments: &[&str], environment: &[(&str, &str)]) -> Hactl {
         let mut command = self.hactl_command(arguments);
         command.envs(environment.iter().copied());
         let run = tokio::task::spawn_blocking(move || command.output().expect("hactl"));
@@ -188,7 +219,15 @@ impl Cluster {
             (checked.code == 0).then_some(())
         })
         .await;
-        self.hactl(&["switchover", "--to", to, "--yes"]).await
+        // These conditions can arise again after the dry run. A refusal changes nothing.
+        let transient = ["target-streams", "target-reports", "target-lag"];
+        until(&format!("a switchover to {to} is accepted"), HEAL, || async {
+            let answer = self.hactl(&["switchover", "--to", to, "--yes"]).await;
+            let refused_by = |rule| answer.stderr.contains(&format!("rule: switchover.{rule}"));
+            let is_early = answer.code == 1 && transient.into_iter().any(refused_by);
+            (!is_early).then_some(answer)
+        })
+        .await
     }
 
     /// Adds a key, once the nodes have told each other that they all know keys.
@@ -206,10 +245,13 @@ impl Cluster {
         self.hactl(&["--timeout", "3s", "status", "-o", "json"]).await.json().map(Status)
     }
 
-    /// The leader's status.
+    /// The leader's status, once a newly elected leader has had time to hear from the members.
     pub async fn leaders_status(&self) -> Status {
-        let look = || async { self.status().await.filter(Status::is_leaders) };
-        until("the leader answers", SOON, look).await
+        until("the leader answers", SOON, || async {
+            let status = self.status().await.filter(Status::is_leaders)?;
+            status.members().iter().all(|m| m.reachability != "awaited").then_some(status)
+        })
+        .await
     }
 
     /// Waits until there is one open primary and every other member streams from it, proven and

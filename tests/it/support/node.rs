@@ -175,6 +175,12 @@ impl Node {
         *self.program.lock().unwrap_or_else(PoisonError::into_inner) = program;
     }
 
+    /// Whether the daemon is the one built from this source tree, and not another version.
+    pub fn runs_built_daemon(&self) -> bool {
+        let installed = self.program.lock().unwrap_or_else(PoisonError::into_inner).is_some();
+        !installed && std::env::var_os("HANODE_BIN").is_none()
+    }
+
     /// A run of `hanode` with these arguments, on this node's network.
     pub fn hanode(&self, arguments: &[&str]) -> Command {
         use std::os::unix::process::CommandExt;
