@@ -212,11 +212,11 @@ async fn programs_of_the_operator_and_what_an_operator_sees() {
     assert_ne!(answer.code, 0, "{answer:?}");
     let after = cluster.new_epoch(epoch).await;
     assert_ne!(after.primary().as_deref(), Some(third.member.as_str()));
-    let failed = notices(cluster, "hook-failed").await;
-    assert!(
-        failed.iter().any(|(m, t)| *m == third.member && t.contains("exit status: 3")),
-        "{failed:?}"
-    );
+    until("the failure of the hook is an event", HEAL, || async {
+        let failed = notices(cluster, "hook-failed").await;
+        failed.iter().any(|(m, t)| *m == third.member && t.contains("exit status: 3")).then_some(())
+    })
+    .await;
     hooks.forget(&format!("refuse.{}", third.member));
     cluster.healed().await;
 

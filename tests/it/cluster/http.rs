@@ -175,6 +175,9 @@ async fn tools_made_for_patroni_follow_the_primary() {
     let [rw, ro] = [8, 9].map(|host| format!("{network}.{host}"));
     let _haproxy = haproxy(&cluster, &rw, &ro);
     let _prometheus = prometheus(&cluster, &rw);
+    // Health checks and metrics change for a moment while Raft leadership moves.
+    cluster.settled_leader().await;
+    cluster.healed().await;
     let first = cluster.primary().await;
 
     eprintln!("-- paths and documents");

@@ -29,6 +29,10 @@ async fn logs_are_read_from_anywhere() {
 
     eprintln!("-- of a member: PostgreSQL and its daemon, by whichever node is asked");
     conn.must(&say("the first of them")).await;
+    until_seen("the logging collector has written the line", SOON, || {
+        primary.postgres_log().contains("LOG:  the first of them").then_some(())
+    })
+    .await;
     for node in &cluster.nodes {
         let one = [("HACTL_ENDPOINTS", node.api())];
         let one = one.each_ref().map(|(key, value)| (*key, value.as_str()));

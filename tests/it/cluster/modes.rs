@@ -153,8 +153,10 @@ async fn the_quorum_shrinks_and_grows() {
     cluster.rows_flow(20).await;
     let verdict = cluster.judge(writers, since).await;
     assert!(verdict.unknown > 0, "{verdict:?}");
-    let cleared = events(cluster, "alarm_cleared").await;
-    assert!(cleared.iter().any(|e| e["code"] == "commits-wait"), "{cleared:?}");
+    until("the alarm is cleared", HEAL, || async {
+        events(cluster, "alarm_cleared").await.into_iter().find(|e| e["code"] == "commits-wait")
+    })
+    .await;
 }
 
 /// `strict`: without the quorum commits wait for ever, and a takeover waits for it too.

@@ -206,10 +206,15 @@ async fn more_connections_are_rolled_out_in_any_order() {
     let members = cluster.until_members("all wait for a restart", waits).await;
     let shown = &members[0]["pending_restart"][0];
     assert_eq!((&shown["running"], &shown["wanted"]), (&"60".into(), &"150".into()));
-    let status = cluster.hactl(&["status"]).await;
-    assert!(status.stdout.contains("max_connections from 60 to 150"), "{status:?}");
-    let show = cluster.config(&["show"]).await;
-    assert!(show.stdout.contains("max_connections runs with 60, wanted is 150"), "{show:?}");
+    for (command, text) in [
+        (&["status"][..], "max_connections from 60 to 150"),
+        (&["config", "show"][..], "max_connections runs with 60, wanted is 150"),
+    ] {
+        until(text, HEAL, || async {
+            cluster.hactl(command).await.stdout.contains(text).then_some(())
+        })
+        .await;
+    }
 
     eprintln!("-- the primary is restarted first, and becomes primary again with more");
     let old = cluster.primary().await;
@@ -236,7 +241,8 @@ async fn more_connections_are_rolled_out_in_any_order() {
     let told = cluster
         .until_members("it says why", |all| {
             let own = all.iter().find(|m| m["member"] == standby.member.as_str());
-            own.is_some_and(|m| m["pending_restart"][0]["first"] != "")
+            own.and_then(|m| m["pending_restart"][0]["first"].as_str())
+                .is_some_and(|s| !s.is_empty())
         })
         .await;
     assert!(format!("{told:?}").contains("no restart lowers it; set it to 150"), "{told:?}");

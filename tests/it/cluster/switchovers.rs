@@ -168,6 +168,12 @@ async fn it_is_refused_or_ends_with_one_primary() {
     let dry = cluster.hactl(&["switchover", "--to", &standby, "--dry-run"]).await;
     assert_eq!(dry.code, 0, "{dry:?}");
     assert_eq!(cluster.healed().await.epoch(), before.epoch(), "a dry run changes nothing");
+    // A new leader cannot call the primary healthy before its first lease renewal.
+    cluster.settled_leader().await;
+    until("the lease is renewed", HEAL, || async {
+        cluster.leaders_status().await.cluster()["lease_age_ms"].as_u64()
+    })
+    .await;
     let failover = cluster.hactl(&["failover", "--yes"]).await;
     assert_eq!(failover.code, 1, "{failover:?}");
     assert!(failover.stderr.contains("failover.primary-gone"), "{failover:?}");

@@ -92,10 +92,14 @@ async fn lineage_is_unique(cluster: &Cluster) {
     assert!(epochs.windows(2).all(|w| w[0] < w[1]), "{lineage:?}");
     assert_eq!(epochs.last(), Some(&status.epoch()), "{lineage:?}");
     for node in &cluster.nodes {
-        let conn = cluster.superuser(node.index).await;
         let sql = "SELECT coalesce((SELECT received_tli FROM pg_stat_wal_receiver), \
                    (SELECT timeline_id FROM pg_control_checkpoint()))";
-        assert_eq!(conn.must(sql).await, status.epoch().to_string(), "{}", node.member);
+        // A standby that is reconnecting has no WAL receiver, and its last checkpoint is older.
+        let epoch = status.epoch().to_string();
+        until(&format!("{} is on timeline {epoch}", node.member), SOON, || async {
+            (cluster.superuser(node.index).await.must(sql).await == epoch).then_some(())
+        })
+        .await;
     }
 }
 

@@ -27,6 +27,8 @@ async fn await_proxies(cluster: &Cluster, count: usize) {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_operator_administers_proxies_on_nodes_and_hosts() {
     let cluster = start("an_operator_administers").await;
+    // Commands reach only the proxies that have reconnected to a new leader.
+    cluster.settled_leader().await;
     let node = cluster.primary().await;
 
     // The proxy of an application host has a viewer's token, which cannot send commands.
@@ -87,6 +89,7 @@ async fn an_operator_administers_proxies_on_nodes_and_hosts() {
     leader.start();
     until("its proxy is replaced", HEAL, || async { (proxy(leader).await != old).then_some(()) })
         .await;
+    cluster.settled_leader().await;
     let unpaused = || async {
         let answer = cluster.hactl(&["proxy", "pools", "-o", "json"]).await;
         let results = answer.json().filter(|_| answer.code == 0)?["results"].as_array()?.clone();

@@ -81,8 +81,11 @@ async fn clients_follow_the_primary() {
         all.iter().all(|text| said.contains(text)).then_some(())
     };
     until("a dry run names the session and the transaction", SOON, named).await;
-    let shown = cluster.hactl(&["clients"]).await;
-    assert!(shown.code == 0 && shown.stdout.contains(&way.name), "{shown:?}");
+    until("the proxy is listed", SOON, || async {
+        let shown = cluster.hactl(&["clients"]).await;
+        (shown.code == 0 && shown.stdout.contains(&way.name)).then_some(())
+    })
+    .await;
     drop((bound, open));
 
     eprintln!("-- a switchover");
