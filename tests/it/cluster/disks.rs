@@ -30,10 +30,9 @@ async fn the_primarys_disk_is_full() {
     disk.fill_to(0);
     let bulk = "INSERT INTO bulk SELECT repeat('x', 1000) FROM generate_series(1, 20000)";
     while let Ok(Ok(_)) = tokio::time::timeout(SOON, conn.rows(bulk)).await {}
-    drop(conn);
     if cluster.leaders_status().await.epoch() == before.epoch() {
         // A table that cannot grow is an error and no more; the log is what has to grow.
-        let conn = cluster.superuser(node.index).await;
+        // The server may have crashed already, so no new connection is opened.
         for _ in 0..200 {
             let write = "SELECT pg_switch_wal(), pg_logical_emit_message(false, 'fill', repeat('x', 4000000))";
             if !matches!(tokio::time::timeout(SOON, conn.rows(write)).await, Ok(Ok(_))) {

@@ -13,7 +13,7 @@ use quorate::session::wire::RegisterRequest;
 use quorate::session::{Client, Failure};
 
 use crate::support::{
-    Cluster, HEAL, Mode, Node, Options, SOON, SmallDisk, Status, until, until_seen,
+    Cluster, Conn, HEAL, Mode, Node, Options, SOON, SmallDisk, Status, until, until_seen,
 };
 
 /// Of a data directory.
@@ -83,8 +83,7 @@ async fn told(cluster: &Cluster, name: &str, code: &str) {
 }
 
 /// Writes WAL on the primary until it does not take any more, or so much of it.
-async fn write_wal(cluster: &Cluster, node: &Node, rounds: usize) {
-    let conn = cluster.superuser(node.index).await;
+async fn write_wal(conn: &Conn, rounds: usize) {
     let sql = "SELECT pg_logical_emit_message(false, 'fill', repeat('x', 8000000))";
     for _ in 0..rounds {
         if !matches!(tokio::time::timeout(SOON, conn.rows(sql)).await, Ok(Ok(_))) {
@@ -173,10 +172,12 @@ async fn one_disk_after_the_other() {
 
     eprintln!("-- the primary's: it is replaced");
     let end = first.tree().watch_end();
+    // The server may crash as soon as the disk is full.
+    let conn = cluster.superuser(first.index).await;
     little_room(&cluster, first, &disks[0]).await;
     disks[0].fill_to(0);
     alarm(&cluster, &first.member, "space-critical", true).await;
-    write_wal(&cluster, first, 200).await;
+    write_wal(&conn, 200).await;
     let taken = cluster.new_epoch(before.epoch()).await;
     assert_ne!(taken.primary().as_ref(), Some(&first.member));
     let gone_at = end.at().await;
@@ -202,13 +203,13 @@ async fn all_disks_are_full() {
     let writers = vec![cluster.writer(Mode::Fresh)];
     cluster.rows_flow(15).await;
     let before = cluster.healed().await;
+    let first = cluster.primary().await;
     for disk in &disks {
         disk.fill_to(0);
     }
     for node in &cluster.nodes {
         alarm(&cluster, &node.member, "space-critical", true).await;
     }
-    let first = cluster.primary().await;
     let room_is_waited_for = || async {
         let answer = cluster.hactl(&["explain", "-o", "json"]).await;
         answer.stdout.contains("takeover.room").then_some(())
@@ -247,7 +248,7 @@ async fn all_disks_are_full() {
 /// Some WAL, if the server takes it.
 async fn write_wal_where_it_runs(cluster: &Cluster, node: &Node) {
     // A server that is about to end may not let anybody in.
-    let write = write_wal(cluster, node, 20);
+    let write = async { write_wal(&cluster.superuser(node.index).await, 20).await };
     let _ = tokio::time::timeout(Duration::from_secs(3), write).await;
 }
 

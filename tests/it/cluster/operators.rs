@@ -16,7 +16,9 @@ async fn things_are_changed_by_hand() {
     let primary = cluster.primary().await;
     let standbys = cluster.standbys().await;
     let conn = cluster.superuser(standbys[0].index).await;
-    conn.must("SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots").await;
+    // A slot is in use while the agent advances it.
+    let drop_all = "SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots";
+    until("the slots are dropped", HEAL, || async { conn.rows(drop_all).await.ok() }).await;
     until("the slots are made again", HEAL, || async {
         (conn.must("SELECT count(*) FROM pg_replication_slots").await == "2").then_some(())
     })
@@ -34,12 +36,11 @@ async fn things_are_changed_by_hand() {
     let before = cluster.healed().await;
     let standby = cluster.standbys().await[0];
     let conn = cluster.superuser(standby.index).await;
-    conn.must("SELECT pg_promote(false)").await;
+    conn.must_or_disconnect("SELECT pg_promote(false)").await;
     drop(conn);
     until("it is noticed", HEAL, || async {
-        let status = cluster.leaders_status().await;
-        let member = status.member(&standby.member)?;
-        (!member.streaming).then_some(())
+        let events = cluster.history().await;
+        events.iter().any(|event| event.to_string().contains("promoted-by-hand")).then_some(())
     })
     .await;
     let after = cluster.healed().await;

@@ -129,8 +129,9 @@ async fn a_standby_behind_a_standby() {
     let mut writers = vec![cluster.writer(Mode::Fresh)];
     writers.extend(cluster.probes());
     let before = cluster.healed().await;
-    cluster.superuser(b.index).await.must("SELECT pg_promote(false)").await;
-    noticed(&cluster, "b", &["promoted"]).await;
+    cluster.superuser(b.index).await.must_or_disconnect("SELECT pg_promote(false)").await;
+    // The history already has the regular promotion of b.
+    noticed(&cluster, "b", &["promoted-by-hand"]).await;
     streams_from(&cluster, "c", "b").await;
     let after = cluster.healed().await;
     assert_eq!(after.epoch(), before.epoch(), "the primary goes on");
@@ -206,7 +207,7 @@ async fn a_standby_is_promoted_by_hand() {
         if !daemon_is_there {
             standby.terminate_daemon().await;
         }
-        conn.must("SELECT pg_promote(true)").await;
+        conn.must_or_disconnect("SELECT pg_promote(true)").await;
         // What somebody forces upon it goes, and is acknowledged to nobody who asks for that.
         let forced = "SET default_transaction_read_only = off; SET synchronous_commit = local; \
                       CREATE TABLE forced (n int)";
@@ -253,7 +254,8 @@ async fn a_rewind_is_cut_off() {
         let standby = cluster.standbys().await[0];
         let conn = cluster.superuser(standby.index).await;
         // Its own timeline has to be turned back.
-        let promote = tokio::spawn(async move { conn.must("SELECT pg_promote(false)").await });
+        let promote =
+            tokio::spawn(async move { conn.must_or_disconnect("SELECT pg_promote(false)").await });
         let struck = tokio::task::block_in_place(|| {
             at_line(&[standby], &["action=Rewind"], SOON, |node| {
                 if with_failover {

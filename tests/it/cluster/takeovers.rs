@@ -59,10 +59,11 @@ async fn the_candidate_dies_on_its_way() {
         cluster.rows_flow(15).await;
         let before = cluster.healed().await;
         let primary = cluster.primary().await;
-        let others = cluster.standbys().await;
+        // The crashed member is a candidate too.
+        let candidates: Vec<&Node> = cluster.nodes.iter().collect();
         let struck = tokio::task::block_in_place(|| {
             primary.tree().postmaster().signal(libc::SIGKILL);
-            at_line(&others, &[step], SOON, |node| {
+            at_line(&candidates, &[step], SOON, |node| {
                 if with_daemon {
                     node.daemon().signal(libc::SIGKILL);
                 }

@@ -55,7 +55,9 @@ async fn hands_are_noticed_and_put_right() {
     until("the slot is there", HEAL, || async { (conn.must(&look).await == "1").then_some(()) })
         .await;
     conn.must("SELECT pg_sleep(6)").await;
-    conn.must(&format!("SELECT pg_drop_replication_slot('{name}')")).await;
+    // A slot is in use while the agent advances it.
+    let drop_slot = format!("SELECT pg_drop_replication_slot('{name}')");
+    until("the slot is dropped", SOON, || async { conn.rows(&drop_slot).await.ok() }).await;
     until("the slot is made again", SOON, || async {
         (conn.must(&look).await == "1").then_some(())
     })

@@ -110,10 +110,11 @@ async fn clients_follow_the_primary() {
     second.tree().postmaster().signal(libc::SIGKILL);
     cluster.new_epoch(between.epoch()).await;
     cluster.rows_flow(20).await;
-    // It is with the next primary, or was ended.
+    // It is with the next primary, which may be the crashed member, or was ended.
+    let next = format!("main/{}", cluster.primary().await.member);
     let follows = || async {
         match held.rows(SERVER).await {
-            Ok(rows) => (rows[0][0] != leads).then_some(()),
+            Ok(rows) => (rows[0][0] == next).then_some(()),
             Err(_) => Some(()),
         }
     };

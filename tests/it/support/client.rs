@@ -95,6 +95,18 @@ impl Conn {
         Ok(self.client.simple_query(sql).await?.into_iter().filter_map(row).collect())
     }
 
+    /// Runs a statement that makes the agent stop this server, possibly before the reply is sent.
+    pub async fn must_or_disconnect(&self, sql: &str) {
+        match tokio::time::timeout(SOON, self.rows(sql)).await {
+            Ok(Ok(_)) => {}
+            Ok(Err(e)) => {
+                let is_refused = e.as_db_error().is_some_and(|e| e.severity() == "ERROR");
+                assert!(!is_refused, "{sql}: {e:?}");
+            }
+            Err(_) => panic!("{sql}: no answer within {SOON:?}"),
+        }
+    }
+
     /// Runs statements that have to succeed soon; returns the first column of the first row, empty
     /// where there is none.
     pub async fn must(&self, sql: &str) -> String {
