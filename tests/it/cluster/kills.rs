@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use crate::support::{Cluster, HEAL, Mode, Options, SOON, until_seen};
+use crate::support::{Cluster, HEAL, Mode, Options, SOON, restart_timing, until_seen};
 
 /// PostgreSQL itself: a crash of it ends the epoch, and the old primary comes back by itself.
 #[tokio::test(flavor = "multi_thread")]
@@ -43,7 +43,8 @@ async fn postgresql_is_killed() {
 /// The daemon alone: a restart within the lease is no outage; without one the kernel fences.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_daemon_is_killed() {
-    let cluster = Cluster::start("the_daemon_is_killed", &Options::default()).await;
+    let options = Options { timing: restart_timing(), ..Options::default() };
+    let cluster = Cluster::start("the_daemon_is_killed", &options).await;
 
     eprintln!("-- the daemon of the primary is killed and started again");
     let since = Instant::now();

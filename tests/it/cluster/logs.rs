@@ -7,7 +7,7 @@ use std::process::Stdio;
 
 use serde_json::Value;
 
-use crate::support::{Cluster, Options, SOON, until, until_seen};
+use crate::support::{Cluster, Options, SOON, restart_timing, until, until_seen};
 
 fn texts(lines: &Value) -> Vec<&str> {
     let lines = lines["lines"].as_array().expect("lines");
@@ -19,7 +19,8 @@ async fn logs_are_read_from_anywhere() {
     // What may be a secret, and what users type, stands in PostgreSQL's log.
     let parameters = ["archive_command = \"test of-the-archive\"", "log_statement = \"all\""];
     let parameters = parameters.map(str::to_owned).to_vec();
-    let options = Options { prepared: false, parameters, ..Options::default() };
+    let options =
+        Options { prepared: false, parameters, timing: restart_timing(), ..Options::default() };
     let cluster = Cluster::start("logs_are_read_from_anywhere", &options).await;
     let cluster = &cluster;
     let primary = cluster.primary().await;

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use crate::support::config::put;
-use crate::support::{Cluster, Hactl, Mode, Node, Options, SUPERUSER_PASSWORD};
+use crate::support::{Cluster, Hactl, Mode, Node, Options, SUPERUSER_PASSWORD, restart_timing};
 
 /// Runs a statement on the primary like somebody who has a shell on this node, and no password.
 async fn psql(cluster: &Cluster, node: &Node, sql: &str) -> Hactl {
@@ -37,7 +37,8 @@ async fn stop_all(cluster: &Cluster) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_password_is_changed() {
-    let cluster = Cluster::start("every_password_is_changed", &Options::default()).await;
+    let options = Options { timing: restart_timing(), ..Options::default() };
+    let cluster = Cluster::start("every_password_is_changed", &options).await;
     let cluster = &cluster;
     let since = Instant::now();
     let writers = vec![cluster.writer(Mode::Fresh)];

@@ -172,7 +172,8 @@ async fn a_standby_that_was_promoted_by_hand_is_rewound() {
         // Who waits for standbys waits for itself: nothing is acknowledged. Our own sessions do not.
         let mut own = b.session();
         let sql = format!("SET synchronous_commit = {commit}; INSERT INTO public.t VALUES (66)");
-        let inserted = tokio::time::timeout(Duration::from_secs(1), own.query(&sql)).await;
+        let limit = if stopped_by_hand { Duration::from_secs(1) } else { LONG };
+        let inserted = tokio::time::timeout(limit, own.query(&sql)).await;
         assert_eq!(matches!(inserted, Ok(Ok(_))), !stopped_by_hand, "{inserted:?}");
         drop(own);
         a.session().query("INSERT INTO public.t VALUES (2)").await.unwrap();

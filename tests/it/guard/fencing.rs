@@ -100,8 +100,11 @@ async fn a_deadline_moves_forward_only() {
 async fn an_ended_tree_disarms_so_that_its_exit_status_stays() {
     let scene = Scene::new();
     let client = scene.spawn().await;
-    client.start(&scene.sh("sleep 0.1; exit 3")).await.expect("start");
-    let deadline = client.arm(boot_now().plus(Duration::from_millis(700))).await.expect("arm");
+    let armed = scene.dir().join("armed");
+    let script = format!("until [ -e {} ]; do sleep 0.01; done; exit 3", armed.display());
+    client.start(&scene.sh(&script)).await.expect("start");
+    let deadline = client.arm(boot_now().plus(Duration::from_secs(2))).await.expect("arm");
+    std::fs::write(&armed, "").expect("a file");
     client.empty(SOON).await.expect("empty");
     until("the deadline passes", || {
         (boot_now() > deadline.plus(Duration::from_millis(100))).then_some(())

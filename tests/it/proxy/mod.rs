@@ -16,7 +16,7 @@ use crate::support::config::{
 };
 use crate::support::{
     APP_PASSWORD, APP_USER, Cluster, Conn, Endpoint, HEAL, Mode, Node, Options, Outcome, Proc,
-    SOON, Writer, application, postgres_program, process, put, until, until_seen,
+    SOON, Writer, application, postgres_program, process, put, restart_timing, until, until_seen,
 };
 
 /// A program that ends with the test.
@@ -239,7 +239,8 @@ async fn clients_are_served_without_any_controller() {
 /// The proxy and the daemon end each by itself, and neither takes the other along.
 #[tokio::test(flavor = "multi_thread")]
 async fn proxy_and_daemon_do_without_each_other() {
-    let cluster = start("proxy_and_daemon").await;
+    let options = Options { proxies: true, timing: restart_timing(), ..Options::default() };
+    let cluster = Cluster::start("proxy_and_daemon", &options).await;
     let node = cluster.primary().await;
     let (old, daemon) = (proxy(node).await, node.daemon());
 

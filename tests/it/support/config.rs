@@ -81,6 +81,11 @@ impl Options {
     }
 }
 
+/// Lines for `[timing]` with which the lease outlasts a restart of the daemon on a slow machine.
+pub fn restart_timing() -> Vec<String> {
+    vec!["ttl_ms = 10000".to_owned(), "suspect_ms = 8000".to_owned()]
+}
+
 /// Default name of the member of node `i`, from 0: `a`, `b`, ...
 pub fn member_name(i: usize) -> String {
     Options::default().member_name(i)

@@ -43,7 +43,7 @@ pub use address::{API_PORT, Loopback, Turn};
 pub use browser::Browser;
 pub use client::{APP_PASSWORD, APP_USER, Conn, Endpoint, application, superuser};
 pub use cluster::{Cluster, Hactl};
-pub use config::{CLUSTER, Options, SUPERUSER_PASSWORD, put, text};
+pub use config::{CLUSTER, Options, SUPERUSER_PASSWORD, put, restart_timing, text};
 pub use disk::{HangingDisk, SmallDisk};
 pub use journal::{Entry, Journal, Outcome};
 pub use line::LongLine;
