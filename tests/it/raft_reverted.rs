@@ -83,6 +83,9 @@ fn a_leader_commits_and_passes_barriers_with_slow_replies() {
             let committed = leader.propose(add(), SHORT).await.is_ok();
             if committed && leader.read_barrier(SHORT).await.is_ok() {
                 assert!(leader.successors(10).is_empty(), "a slow peer cannot win an election");
+                // Replies that are still on their way must not confirm a later barrier.
+                group.net.isolate(leader.node_id(), [1, 2, 3]);
+                assert!(leader.read_barrier(SHORT).await.is_err());
                 break;
             }
         }

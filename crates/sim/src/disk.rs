@@ -55,6 +55,7 @@ struct Inner {
     rng: Stream,
     speed: Speed,
     durable: Image,
+    snapshot: Option<Image>,
     /// Written, and not synced: in the system's cache.
     dirty: Vec<Vec<Put>>,
     /// A sync takes this long at least.
@@ -103,6 +104,7 @@ impl Disk {
             rng,
             speed,
             durable: Image::new(),
+            snapshot: None,
             dirty: Vec::new(),
             slowness: Duration::ZERO,
             stuck: false,
@@ -181,6 +183,21 @@ impl Disk {
         let mut inner = self.lock();
         inner.durable.clear();
         inner.dirty.clear();
+    }
+
+    /// Keeps a copy of the durable contents for [`Disk::revert`].
+    pub fn snapshot(&self) {
+        let mut inner = self.lock();
+        inner.snapshot = Some(inner.durable.clone());
+    }
+
+    /// Restores the last snapshot, if there is one.
+    pub fn revert(&self) {
+        let mut inner = self.lock();
+        if let Some(snapshot) = inner.snapshot.clone() {
+            inner.durable = snapshot;
+            inner.dirty.clear();
+        }
     }
 
     /// Whether nothing was ever written, or everything was wiped.

@@ -21,6 +21,8 @@ pub enum Finder {
     Heals,
     /// Trouble of a minority of controllers, and of no other, ends no epoch.
     Calm,
+    /// The faults cause as many failovers as the plan states.
+    Failovers,
 }
 
 /// The quickest runs that can express it.
@@ -69,6 +71,8 @@ pub enum Needs {
     Early,
     /// Damaged WAL, reverted members and cloned standbys.
     Witnesses,
+    /// Faults that leave most of the cluster working.
+    Degraded,
     /// More at the right moment than is ever drawn: the plan of its name in `directed/`, with one seed after the other.
     Directed,
 }
@@ -468,7 +472,14 @@ pub const CASES: &[Case] = &[
         World::Fast,
         "Whoever is asked first does not lead.",
     ),
-    // ---- failsafe ----
+    // ---- degraded networks and reverted controllers ----
+case(Mutant::LateReplyDropped, Finder::Failovers, World::Raft, "Every round trip takes 0.45 s, and the healthy primary loses its lease.").with(Needs::Degraded),
+case(Mutant::NoForwarding, Finder::Failovers, World::Raft, "Only the link between the primary and the Raft leader is cut.").with(Needs::Degraded),
+case(Mutant::UnreachablePrimaryKept, Finder::Failovers, World::Raft, "No standby reaches the primary, which renews its lease while all commits wait.").with(Needs::Degraded),
+case(Mutant::NoDamping, Finder::Failovers, World::Raft, "Each primary in turn is cut off for a second.").with(Needs::Degraded),
+case(Mutant::RevertedNotResent, Finder::Failovers, World::Raft, "A follower is reverted, the other one is lost, and then the primary.").with(Needs::Degraded),
+case(Mutant::RevertedVotes, Finder::Agreed, World::Raft, "A reverted follower elects the controller that never had the entries it forgot.").with(Needs::Degraded),
+// ---- failsafe ----
     case(
         Mutant::PeerMissing,
         Finder::OneWriter,
@@ -656,6 +667,7 @@ pub const FOUND_ELSEWHERE: &[(Mutant, &str)] = &[
     (Mutant::PendingNotCounted, MODEL),
     (Mutant::ReplacedCounts, MODEL),
     (Mutant::RewindAtOnce, MODEL),
+    (Mutant::LateReplyConfirms, "the test of a Raft group with slow replies"),
     (Mutant::BarrierShared, "the test of `raft::barrier`"),
 ];
 

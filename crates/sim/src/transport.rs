@@ -27,6 +27,9 @@ pub const SESSION: Port = 2;
 /// Where connections are taken and nothing is said: the kernel's part of the port of a daemon.
 pub const DOOR: Port = 3;
 
+/// The port on which simulated servers accept connections from each other.
+pub const REPLICATION: Port = 5433;
+
 const ANSWERED: u8 = 1;
 const ABSENT: u8 = 0;
 
@@ -155,7 +158,8 @@ impl session::Transport for Wire {
 
     async fn knock(&self, address: &str, deadline: Duration) -> Knock {
         let Some(to) = self.book.find(address) else { return Knock::Answered };
-        match net::connect(to, DOOR, deadline).await {
+        let port = if address.ends_with(":5432") { REPLICATION } else { DOOR };
+        match net::connect(to, port, deadline).await {
             Ok(_) => Knock::Answered,
             Err(net::Refused::Nobody) => Knock::Refused,
             Err(net::Refused::TimedOut) => Knock::Silent,

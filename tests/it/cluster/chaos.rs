@@ -195,6 +195,7 @@ fn it_survives_and_heals() {
             Fault::StoreDamaged => released.is_none(),
             // It would take up all of a short run.
             Fault::DiskLies => is_long,
+            Fault::RepliesSlow | Fault::ReplicationBlocked | Fault::ControllerReverted => is_long,
             fault if fault.removes_a_witness() => is_long,
             // They would strike the tests that run beside this one, too.
             Fault::ProcessorsBusy | Fault::DiskBusy => dir.is_some(),

@@ -2,6 +2,7 @@
 //!
 //! `strike` begins one on a node, and says how it ends; `plan` draws many from a seed.
 
+mod degraded;
 mod plan;
 mod promotion;
 mod strike;
@@ -76,6 +77,8 @@ faults! {
     Slow: "packets to and from the node take their time",
     ControlCut: "the node's API cannot be reached by its peers",
     ReplicationCut: "the node's PostgreSQL cannot be reached by its peers",
+    RepliesSlow: "every round trip to the node takes 0.45 s",
+    ReplicationBlocked: "no standby reaches the primary for half a minute",
     ConnectionsReset: "connections to the node's PostgreSQL are reset",
     // The machine.
     ProcessorsBusy: "other programs take the processors",
@@ -87,6 +90,7 @@ faults! {
     WalDamaged: "acknowledged WAL of a standby is damaged, and the primary is lost",
     MemberReverted: "a standby is reverted to a snapshot, and the primary is lost",
     StandbyCloned: "a copy of a standby is started, and the primary is lost",
+    ControllerReverted: "the Raft store of a follower is reverted to a snapshot",
     ClockSet: "the clock of the node is set",
     StoreDamaged: "the node's Raft store is damaged, and an operator replaces it",
     DataLost: "a member's data is gone",
@@ -117,6 +121,7 @@ impl Fault {
     /// Whether it takes away for good what others may need: only a cluster that is whole bears it.
     pub fn is_grave(self) -> bool {
         self.removes_a_witness()
+            || matches!(self, Fault::ReplicationBlocked | Fault::ControllerReverted)
             || matches!(
                 self,
                 Fault::DataLost | Fault::CopiedAnew | Fault::StoreDamaged | Fault::DiskLies

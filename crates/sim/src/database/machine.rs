@@ -477,6 +477,6 @@ async fn pump(machine: Machine) {
 }
 
 /// Where replication connections arrive. Applications have PostgreSQL's own port.
-pub(super) const REPLICATION: net::Port = 5433;
+pub(super) const REPLICATION: net::Port = crate::transport::REPLICATION;
 /// Where other members ask.
 pub(super) const QUESTIONS: net::Port = 5434;

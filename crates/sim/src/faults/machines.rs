@@ -71,6 +71,7 @@ impl Machines {
             Kind::BootJump { by_ms, .. } => {
                 return exec::jump_boot(node.place().machine, Duration::from_millis(*by_ms));
             }
+            Kind::SnapshotStore { .. } => return node.disk().snapshot(),
             Kind::CrashDaemon { .. } => node.kill_daemon(),
             _ => {}
         }
@@ -86,6 +87,9 @@ impl Machines {
         // Only now, since a machine that still runs would write to it again.
         if let Kind::WipeDisk { what: Wipe::Raft | Wipe::Machine, .. } = kind {
             node.disk().wipe();
+        }
+        if let Kind::RevertStore { .. } = kind {
+            node.disk().revert();
         }
     }
 
@@ -120,7 +124,7 @@ impl Machines {
                     ills.off = true;
                     ills.torn |= torn;
                 }
-                Kind::WipeDisk { .. } => ills.off = true,
+                Kind::WipeDisk { .. } | Kind::RevertStore { .. } => ills.off = true,
                 Kind::DamageWal { .. } | Kind::Revert { .. } => ills.off = true,
                 Kind::CrashDaemon { .. } => ills.held = true,
                 Kind::Suspend { .. } => ills.suspended = true,

@@ -94,6 +94,8 @@ fn named(kind: &mut Kind) -> Vec<&mut Who> {
         | Kind::WipeDisk { node, .. }
         | Kind::DamageWal { node, .. }
         | Kind::Snapshot { node }
+        | Kind::SnapshotStore { node }
+        | Kind::RevertStore { node }
         | Kind::Revert { node }
         | Kind::FailingPromotion { node, .. }
         | Kind::FailingSettings { node }

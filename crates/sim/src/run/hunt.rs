@@ -79,6 +79,7 @@ pub fn profiles(case: &Case) -> &'static [Profile] {
         Needs::Openings => &[Profile::Openings],
         Needs::Early => &[Profile::Early],
         Needs::Witnesses => &[Profile::Witnesses],
+        Needs::Degraded => &[Profile::Degraded],
         Needs::Directed => &[],
     }
 }

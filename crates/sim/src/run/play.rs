@@ -123,6 +123,10 @@ pub fn play_with<S: Servers>(plan: &Plan, told: Told, front: fn(Databases) -> S)
     let control = Control::default();
     let mut run = Run { sim, clients, control, index: 0, healed_ms: None };
     if run.until(plan.horizon_ms).is_continue() {
+        if let Some(expected) = plan.settings.failovers {
+            let count = run.control.counted().takeovers;
+            run.sim.observer().seen().judge.failovers(micros(), count, expected);
+        }
         // Whatever it was is with the judge.
         let _ = run.heal();
     }

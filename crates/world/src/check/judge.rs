@@ -11,7 +11,7 @@ use super::rows::Value;
 use super::violation::{Micros, Rule, Violation};
 use super::writers::{Acknowledged, Writers};
 use crate::domain::state::ControlState;
-use crate::schedule::{Guarantees, Node};
+use crate::schedule::{Failovers, Guarantees, Node};
 
 /// Judges one run. Everything is told in the order of true time.
 #[derive(Debug, Clone)]
@@ -104,6 +104,14 @@ impl Judge {
                 "epoch {epoch} was ended, and nothing was wrong but n{node}'s part in the control plane"
             );
             self.found.push(Violation::new(Rule::Calm, at, &[node], found));
+        }
+    }
+
+    /// The horizon is reached after `count` failovers.
+    pub fn failovers(&mut self, at: Micros, count: u64, expected: Failovers) {
+        if !(expected.min..=expected.max).contains(&count) {
+            let found = format!("{count} failovers happened, expected {expected:?}");
+            self.found.push(Violation::new(Rule::Failovers, at, &[], found));
         }
     }
 

@@ -46,6 +46,8 @@ pub enum Rule {
     SameInTheEnd,
     /// Trouble of one controller that does not lead ends no epoch.
     Calm,
+    /// The number of failovers is within the range that the plan states.
+    Failovers,
     /// No process ends by a defect of its own.
     NoPanic,
 }
@@ -69,6 +71,7 @@ impl Rule {
         Rule::Heals,
         Rule::SameInTheEnd,
         Rule::Calm,
+        Rule::Failovers,
         Rule::NoPanic,
     ];
 
@@ -91,6 +94,7 @@ impl Rule {
             Rule::Heals => "heals",
             Rule::SameInTheEnd => "same-in-the-end",
             Rule::Calm => "calm",
+            Rule::Failovers => "failovers",
             Rule::NoPanic => "no-panic",
         }
     }
@@ -126,6 +130,7 @@ impl Rule {
                 "once faults have ended, one primary takes writes and all members follow"
             }
             Rule::SameInTheEnd => "in the end all members hold the same rows",
+            Rule::Failovers => "the faults cause the expected number of failovers",
             Rule::Calm => "trouble of one controller that does not lead ends no epoch",
             Rule::NoPanic => "no process ends by a defect of its own",
         }

@@ -219,6 +219,16 @@ pub enum Kind {
         /// Where.
         node: Who,
     },
+    /// Takes a snapshot of a controller's Raft store.
+    SnapshotStore {
+        /// Where.
+        node: Who,
+    },
+    /// Reverts a Raft store to its last snapshot, if it has one. The machine is off until the fault ends.
+    RevertStore {
+        /// Where.
+        node: Who,
+    },
     /// A clone takes a member's slot whenever it is free, and acknowledges WAL in the member's name. Lasts.
     CloneStandby {
         /// The primary that it connects to.
@@ -277,6 +287,7 @@ impl Kind {
                 | Kind::HangPostmaster { .. }
                 | Kind::FailingPromotion { permanent: true, .. }
                 | Kind::Snapshot { .. }
+                | Kind::SnapshotStore { .. }
                 | Kind::WallStep { .. }
                 | Kind::BootJump { .. }
         )

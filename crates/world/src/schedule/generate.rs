@@ -3,6 +3,7 @@
 //! Owns the machines and settings of a seed, and which families of faults a profile has; `episode`
 //! draws the faults. Imports the plan.
 
+use super::degraded;
 use super::episode::{Draw, Family, START_MS, tags};
 use super::failsafe;
 use super::moments::{CONTROL, DATA, EARLY, HANDS, OPENINGS};
@@ -65,6 +66,8 @@ pub enum Profile {
     Early,
     /// Damaged WAL, a reverted member or a cloned standby, and then the loss of the primary.
     Witnesses,
+    /// Slow replies, a broken link, blocked replication, short outages or a reverted controller.
+    Degraded,
 }
 
 impl Profile {
@@ -92,6 +95,7 @@ impl Profile {
         ("openings", Profile::Openings),
         ("early", Profile::Early),
         ("witnesses", Profile::Witnesses),
+        ("degraded", Profile::Degraded),
     ];
 
     /// The profile of a name.
@@ -126,6 +130,7 @@ impl Profile {
                 Scenes,
             ],
             Profile::Calm => &[Operator],
+            Profile::Degraded => &[],
             Profile::Witnesses => &[],
             Profile::Network => &[Lossy, Late, Cuts, Partitions],
             Profile::Crashes => &[Daemons, Machines, Postgres, Pauses, Scenes],
@@ -180,6 +185,14 @@ pub fn generate(seed: u64, profile: Profile) -> Plan {
         let mut faults = witnesses::faults(&mut rng);
         faults.sort_by_key(|f| f.at_ms);
         let (horizon_ms, operations) = (witnesses::HORIZON_MS, Vec::new());
+        return Plan { seed, horizon_ms, heal_ms: HEAL_MS, topology, settings, faults, operations };
+    }
+    if profile == Profile::Degraded {
+        let topology = degraded::topology(seed);
+        let mut settings = settings(&mut rng, &topology, false, false);
+        let (mut faults, operations) = degraded::draw(seed, &mut rng, &mut settings);
+        faults.sort_by_key(|f| f.at_ms);
+        let horizon_ms = degraded::HORIZON_MS;
         return Plan { seed, horizon_ms, heal_ms: HEAL_MS, topology, settings, faults, operations };
     }
     let beyond = match profile {
@@ -383,6 +396,7 @@ fn settings(rng: &mut Rng, topology: &Topology, beyond: bool, lying: bool) -> Se
         keep_entries: if rng.percent(40) { rng.scale(5, 200) } else { 5000 },
         fast: false,
         upgraded: false,
+        failovers: None,
         workload,
         spec,
     }

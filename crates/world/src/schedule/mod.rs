@@ -6,6 +6,7 @@
 //! `scenes` holds sequences of faults that go deep, `failsafe` those that take controllers away. Nothing here runs anything. Imports the
 //! domain's types.
 
+mod degraded;
 mod episode;
 mod failsafe;
 mod fault;
@@ -24,8 +25,8 @@ pub use fault::{Fault, Kind};
 pub use generate::{Profile, generate};
 pub use operation::{Act, Event, Operation, Setting, Trigger};
 pub use plan::{
-    ClockClass, Controller, DiskClass, Guarantees, MemberPlan, NodePlan, Plan, Settings, Topology,
-    Workload,
+    ClockClass, Controller, DiskClass, Failovers, Guarantees, MemberPlan, NodePlan, Plan, Settings,
+    Topology, Workload,
 };
 pub use rng::Rng;
 pub use text::{ReadError, read, write};

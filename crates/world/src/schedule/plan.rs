@@ -145,6 +145,16 @@ impl Default for Workload {
     }
 }
 
+/// How many times another primary opens for writes before the horizon, switchovers included.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Failovers {
+    /// At least.
+    pub min: u64,
+    /// At most.
+    pub max: u64,
+}
+
 /// What holds from the beginning to the end of a run.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -170,6 +180,9 @@ pub struct Settings {
     /// Else they know only those that the specification asks for, as before the end of an upgrade.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub upgraded: bool,
+    /// The number of failovers that the faults require and allow, if the plan states it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failovers: Option<Failovers>,
     /// What clients do.
     pub workload: Workload,
     /// What the cluster is created with.
@@ -215,9 +228,9 @@ pub struct Guarantees {
 }
 
 impl Plan {
-    /// The same, run fast or not.
+    /// The same, run fast or not. A plan that counts failovers depends on the timing of the real Raft.
     pub fn fast(mut self, fast: bool) -> Self {
-        self.settings.fast = fast;
+        self.settings.fast = fast && self.settings.failovers.is_none();
         self
     }
 

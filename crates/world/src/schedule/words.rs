@@ -140,6 +140,10 @@ impl fmt::Display for Kind {
             Kind::FullDisk { node, disk } => write!(f, "{disk} of {node} is full"),
             Kind::LyingDisk { node, disk } => write!(f, "{disk} of {node} lies about syncs"),
             Kind::DamageWal { node, .. } => write!(f, "a WAL record of {node} is damaged"),
+            Kind::SnapshotStore { node } => {
+                write!(f, "a snapshot of the Raft store of {node} is taken")
+            }
+            Kind::RevertStore { node } => write!(f, "the Raft store of {node} is reverted"),
             Kind::Snapshot { node } => write!(f, "a snapshot of {node} is taken"),
             Kind::Revert { node } => write!(f, "{node} is reverted to its snapshot"),
             Kind::CloneStandby { node, of } => write!(f, "a clone of {of} streams from {node}"),

@@ -14,6 +14,7 @@ use super::super::node::Node;
 use super::super::operator;
 use super::super::process::Proc;
 use super::super::tree::Tree;
+use super::degraded;
 use super::{FailingPromotion, Fault, witnesses};
 
 /// Longest wait for something that a cluster in trouble may not do.
@@ -200,6 +201,12 @@ pub async fn strike(
             let delay = Duration::from_millis(1 + choice % 80);
             struck.line = Some(LongLine::lay(node.index, delay, delay / 2).ok()?);
         }
+        Fault::RepliesSlow => {
+            let delay = Duration::from_millis(225);
+            struck.line = Some(LongLine::lay(node.index, delay, Duration::ZERO).ok()?);
+        }
+        Fault::ReplicationBlocked => degraded::block_replication(cluster).await,
+        Fault::ControllerReverted => degraded::revert_controller(cluster, choice).await?,
         Fault::ProcessorsBusy => {
             let busy = || shell("while :; do :; done", cluster);
             struck.programs = (0..4).filter_map(|_| busy()).collect();

@@ -1,0 +1,41 @@
+//! Faults that take longer than the usual ones to have an effect. Each returns when it is over.
+
+use std::time::Duration;
+
+use super::super::address::SQL_PORT;
+use super::super::cluster::Cluster;
+use super::witnesses::copy_directory;
+
+/// Longer than a failover for blocked replication takes, unless its rate limit applies.
+const BLOCKED_FOR: Duration = Duration::from_secs(30);
+
+/// Drops the connections of all other nodes to PostgreSQL on the primary.
+pub(super) async fn block_replication(cluster: &Cluster) {
+    let primary = cluster.primary().await;
+    for peer in cluster.nodes.iter().filter(|node| node.index != primary.index) {
+        let rule = format!("-A INPUT -s {} -p tcp --dport {SQL_PORT} -j DROP", peer.host);
+        cluster.network().filter(primary.index, &rule).expect("iptables");
+    }
+    tokio::time::sleep(BLOCKED_FOR).await;
+    cluster.network().heal(primary.index);
+    cluster.healed().await;
+}
+
+/// Reverts the Raft store of a follower to a copy from before a change of the configuration.
+pub(super) async fn revert_controller(cluster: &Cluster, choice: u64) -> Option<()> {
+    let leader = cluster.settled_leader().await.index;
+    let node = cluster.standbys().await.into_iter().find(|node| node.index != leader)?;
+    let (store, snapshot) = (node.state_dir().join("raft"), cluster.dir().join("raft-snapshot"));
+    node.kill_daemon().await;
+    assert!(copy_directory(&store, &snapshot));
+    node.start();
+    let setting = format!("parameters.work_mem={}kB", 1025 + choice % 1000);
+    cluster.hactl(&["config", "set", &setting, "--yes"]).await;
+    cluster.healed().await;
+    node.kill_everything().await;
+    std::fs::remove_dir_all(&store).expect("the newer store");
+    std::fs::rename(&snapshot, &store).expect("the snapshot");
+    node.start();
+    cluster.healed().await;
+    Some(())
+}
