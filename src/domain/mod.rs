@@ -132,3 +132,5 @@ mod sync_property_test;
 mod sync_test;
 #[cfg(test)]
 mod version_test;
+#[cfg(test)]
+mod witnesses_test;

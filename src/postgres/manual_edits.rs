@@ -207,6 +207,33 @@ mod tests {
         install();
         assert_eq!(fs::read_to_string(file("postgresql.base.conf")).unwrap(), "");
 
+        // The replication identity is in the data directory only for a server that an older release started.
+        let role = conf::Role::Standby {
+            epoch: Epoch(2),
+            host: "db2".into(),
+            addresses: vec![],
+            port: 5432,
+            slot: "quorate_a".into(),
+            name: "a.private".into(),
+            eager: false,
+            roomy: false,
+            delay_ms: 0,
+        };
+        let standby = conf::Settings { role, ..settings.clone() };
+        let has_identity = |dir: &std::path::Path| {
+            fs::read_to_string(dir.join(conf::REPLICATION_FILE)).unwrap().contains("a.private")
+        };
+        fs::write(file("postmaster.opts"), "postgres \"-D\" \"/data\"\n").unwrap();
+        for server in [start::ServerIs::Running, start::ServerIs::Stopped] {
+            start::install(&layout, &user, &standby, &rules, server).unwrap();
+            assert!(changed(&layout, &standby, &rules).unwrap().is_nothing());
+            assert_eq!(has_identity(&layout.pgdata), server == start::ServerIs::Running);
+            assert!(has_identity(&layout.run_dir));
+        }
+        fs::remove_file(layout.run_dir.join(conf::REPLICATION_FILE)).unwrap();
+        assert_eq!(changed(&layout, &standby, &rules).unwrap().files, [conf::REPLICATION_FILE]);
+        install();
+
         edit("postgresql.auto.conf", "work_mem = '4MB'\n");
         assert!(look().is_nothing(), "that one is the operator's");
         edit("postgresql.auto.conf", "port = '1'\n");
