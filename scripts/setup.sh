@@ -56,6 +56,8 @@ packages=()
 # servers, and look at the page in a browser. The one without windows is half as large. pgBackRest backs a cluster up.
 [ -z "$test" ] || packages+=(iptables xz-utils python3 python3-venv postgresql-common haproxy pgbouncer
   chromium-headless-shell libfaketime pgbackrest)
+# Tests freeze an ext4 file system, and the package test counts processes.
+[ -z "$test" ] || packages+=(e2fsprogs procps)
 [ -z "$bench" ] || packages+=(iptables haproxy pgbouncer pgpool2 pgbackrest python3-venv)
 [ -z "$compare" ] || packages+=(iproute2 iptables python3-venv)
 # Drivers of other languages. Node.js and Java are not always Debian's, and large: what is there will do.
