@@ -52,7 +52,12 @@ pub(super) fn parse(text: &str) -> Result<Table, Failure> {
         let at = e.span().map_or(0, |span| span.start);
         let line = text.get(..at).unwrap_or_default().matches('\n').count() + 1;
         let what = e.message().trim().replace('\n', ", ");
-        Failure::Usage(format!("line {line} of the document is not valid TOML: {what}"))
+        let is_invisible = |c: &char| c.is_whitespace() && !matches!(c, ' ' | '\t');
+        let invisible = text.lines().nth(line - 1).and_then(|line| line.chars().find(is_invisible));
+        let cause = invisible.map_or_else(String::new, |c| {
+            format!("; it contains the invisible character U+{:04X}", u32::from(c))
+        });
+        Failure::Usage(format!("line {line} of the document is not valid TOML: {what}{cause}"))
     })?;
     if table.values().all(|value| value.as_table().is_some_and(Table::is_empty)) {
         let message = "the document is empty: it sets no option. Nothing was changed. \
@@ -96,6 +101,8 @@ mod tests {
     #[test]
     fn a_syntax_error_names_its_line() {
         assert!(error("a = 1\nb = ").starts_with("line 2 "));
+        assert!(error("a = 1\r\nb =\u{a0}2\r\n").ends_with("invisible character U+00A0"));
+        assert!(error("a = 1\rb = 2\r").ends_with("invisible character U+000D"));
     }
 
     #[test]
