@@ -102,6 +102,14 @@ async fn one_node_grows_to_three_and_back_to_one() {
     })
     .await;
     n2.wait_end(HEAL).await;
+    // Until two election timeouts have passed, the leader would accept the removal of the third.
+    until("the second no longer counts as reachable", HEAL, || async {
+        let status = cluster.leaders_status().await;
+        let controllers = status.0["raft"]["controllers"].as_array()?;
+        let second = controllers.iter().find(|controller| controller["name"] == "n2")?;
+        second["last_contact_ms"].as_u64().is_none_or(|ms| ms > 2000).then_some(())
+    })
+    .await;
     // The third is alive, the second is not: without the third there would be no majority.
     until("the dead one is noticed", HEAL, || async {
         let answer = cluster.hactl(&["node", "remove", "n3", "--yes"]).await;
