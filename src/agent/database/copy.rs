@@ -134,7 +134,11 @@ impl PgDatabase {
         // taken from the primary.
         let found = remote.slot(&name, QUESTION).await.map_err(error::sql)?;
         let create_slot = found.is_none();
-        let serves = |slot: &RemoteSlot| !(slot.lost || standby.is_some() && slot.active);
+        // `pg_basebackup` advances its slot. An optional copy must leave the member's slot where it is, so that the
+        // old data can stream again if the copy fails.
+        let is_optional = duty.copy_anew.is_some();
+        let serves =
+            |slot: &RemoteSlot| !(is_optional || slot.lost || standby.is_some() && slot.active);
         let slot = found.is_none_or(|slot| serves(&slot)).then_some(name);
         let (layout, places) = self.make_places(&remote).await?;
         let instead = match from_backups {

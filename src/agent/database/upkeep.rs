@@ -47,7 +47,7 @@ WITH found AS (
  WHERE lower(f.name) = 'synchronous_commit' AND f.applied)
 SELECT role, database, value, in_file, count(*) OVER () AS total FROM found
 WHERE lower(value) NOT IN ('on', 'true', 'yes', '1', 'remote_apply')
-ORDER BY role NULLS FIRST, database NULLS FIRST";
+ORDER BY role NULLS FIRST, database NULLS FIRST, in_file DESC";
 
 /// Logical slots, and whether standbys are to copy them. `failover` is a column since 17.
 const LOGICAL: &str = "\

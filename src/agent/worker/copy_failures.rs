@@ -7,6 +7,8 @@ use crate::domain::types::{BootTime, Epoch, MemberName};
 
 const RETRY_BACKOFF_MIN: Duration = Duration::from_secs(10);
 const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(300);
+/// Limit of the backoff after a long attempt. Commits may be waiting for this member.
+const LONG_ATTEMPT_BACKOFF_MAX: Duration = Duration::from_secs(900);
 /// A source is also avoided after this many failures with differing errors.
 const ATTEMPTS_MAX: u32 = 4;
 
@@ -48,9 +50,9 @@ impl CopyFailures {
         failures.attempts += 1;
         if words(&failures.error) == words(error) || failures.attempts >= ATTEMPTS_MAX {
             let backoff = RETRY_BACKOFF_MIN.saturating_mul(1 << failures.repeats.min(8));
-            // The source spends at most a fifth of its time on copies that fail.
-            failures.retry_at =
-                now.plus(backoff.min(RETRY_BACKOFF_MAX).max(took.saturating_mul(4)));
+            // A long attempt has loaded the source for long.
+            let rest = took.saturating_mul(4).min(LONG_ATTEMPT_BACKOFF_MAX);
+            failures.retry_at = now.plus(backoff.min(RETRY_BACKOFF_MAX).max(rest));
             failures.repeats += 1;
         }
         (failures.error, failures.failed_at) = (error.to_owned(), now);
@@ -102,7 +104,7 @@ mod tests {
         failures.record(&a, "bad block 27", Duration::ZERO, at(11));
         assert!(failures.is_backing_off(&a, at(30)) && !failures.is_backing_off(&a, at(31)));
         failures.record(&a, "bad block 27", Duration::from_secs(1000), at(2000));
-        assert!(failures.is_backing_off(&a, at(5999)));
+        assert!(failures.is_backing_off(&a, at(2899)) && !failures.is_backing_off(&a, at(2900)));
         failures.enter(Epoch(0), Some(7));
         assert!(!failures.is_persistent(&a));
     }

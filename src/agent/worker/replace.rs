@@ -303,7 +303,9 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         let progress = Arc::new(move |done, total| {
             shared.update(|inner| inner.busy = Some(cloning(done, total)));
         });
-        let copying = self.unless_overtaken(duty, D::clone_from(&database, duty, spec, progress));
+        // The driver sees the request only if the old data is to stay usable.
+        let job = FollowDuty { copy_anew: optional, ..duty.clone() };
+        let copying = self.unless_overtaken(duty, D::clone_from(&database, &job, spec, progress));
         // It can take hours, and is begun anew anyway after a stop.
         let copied = self.unless_ended(copying).await;
         let copied = copied.unwrap_or_else(|| Err(Error::NotReady("the agent stops".to_owned())));

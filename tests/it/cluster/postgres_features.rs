@@ -81,7 +81,6 @@ async fn dumps_load_and_failover_hazards_are_named() {
          WITH (connect = false)",
     )
     .await;
-    conn.must("ALTER ROLE ALL SET synchronous_commit = local").await;
 
     eprintln!("-- the role settings of earlier releases are repaired, and a dump loads");
     conn.must("SET local_preload_libraries FROM CURRENT").await;
@@ -102,7 +101,6 @@ async fn dumps_load_and_failover_hazards_are_named() {
         (!cluster.hactl(&["doctor"]).await.stdout.contains("orders")).then_some(())
     })
     .await;
-    await_output(&cluster, &["doctor"], &["ALTER ROLE ALL RESET synchronous_commit"]).await;
 
     eprintln!("-- slots of the operator");
     let count =
@@ -163,7 +161,10 @@ async fn a_primary_opens_at_the_wraparound_stop() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failing_copy_changes_source_and_keeps_the_standby() {
-    let cluster = Cluster::start("a_failing_copy", &Options::default()).await;
+    // Only the standby's slot keeps the WAL that its old data needs.
+    let parameters = vec!["wal_keep_size = 0".to_owned()];
+    let cluster =
+        Cluster::start("a_failing_copy", &Options { parameters, ..Options::default() }).await;
     cluster.healed().await;
     let (primary, standbys) = (cluster.primary().await, cluster.standbys().await);
     let (target, other) = (standbys[0], standbys[1]);

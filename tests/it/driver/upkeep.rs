@@ -336,6 +336,7 @@ async fn promises_that_do_not_hold_are_told() {
         "CREATE ROLE lax; CREATE ROLE \"La\"\"x\"; CREATE ROLE strict",
         "CREATE DATABASE loose",
         "ALTER ROLE lax SET synchronous_commit = off",
+        "ALTER ROLE ALL SET synchronous_commit = local",
         "ALTER ROLE \"La\"\"x\" IN DATABASE loose SET synchronous_commit = local",
         "ALTER DATABASE loose SET synchronous_commit = remote_write",
         "ALTER ROLE strict SET synchronous_commit = remote_apply",
@@ -354,10 +355,12 @@ async fn promises_that_do_not_hold_are_told() {
     };
     let weakened = of(AlarmCode::WeakenedCommits);
     let subjects: Vec<_> = weakened.iter().map(|w| w.0).collect();
-    let expected = ["the server", "database loose", "role La\"x in database loose", "role lax"];
+    let expected =
+        ["the server", "all roles", "database loose", "role La\"x in database loose", "role lax"];
     assert_eq!(subjects, expected, "{weakened:?}");
     let command = "ALTER ROLE \"La\"\"x\" IN DATABASE \"loose\" RESET synchronous_commit";
-    assert!(weakened[2].1.contains(command), "{weakened:?}");
+    assert!(weakened[3].1.contains(command), "{weakened:?}");
+    assert!(weakened[1].1.contains("ALTER ROLE ALL RESET synchronous_commit"), "{weakened:?}");
     let slots = of(AlarmCode::LogicalSlots);
     assert!(slots.len() == 1 && slots[0].1.contains("changes"), "{slots:?}");
     let pending = of(AlarmCode::PendingRestart);
