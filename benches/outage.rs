@@ -206,6 +206,9 @@ fn options(early: bool) -> Options {
 /// How long rows flow undisturbed before and after what is done.
 const CALM: Duration = Duration::from_secs(1);
 
+/// For this long after one cut, the next one is detected more slowly on purpose.
+const DAMPING: Duration = Duration::from_secs(60);
+
 async fn product(
     case: Case,
     arguments: &Arguments,
@@ -224,7 +227,8 @@ async fn product(
     let _ = sender.send(outcome.clone());
     for run in 1..=arguments.runs {
         cluster.healed().await;
-        rest(CALM).await;
+        let is_damped = run > 1 && case.fault == Fault::Cut && !arguments.await_lease;
+        rest(if is_damped { DAMPING } else { CALM }).await;
         let status = take_position(&cluster, leader_here, case.fault).await;
         if outcome.latency_ms == 0.0 {
             outcome.latency_ms = probe.latencies().median();

@@ -58,12 +58,12 @@ pub(super) async fn run<RT: Runtime, T: Transport, D: Database, C: Clock>(
     }
 }
 
-/// The address of the active primary, if this member should stream from it and does not.
+/// The address of the primary, if this member should stream from it and does not.
 fn awaited_primary<D: Database, C: Clock>(
     shared: &Shared<D, C>,
     state: &ClusterState,
 ) -> Option<String> {
-    let primary = &state.members.get(state.active_primary()?)?.address;
+    let primary = &state.members.get(&state.open_tenure()?.member)?.address;
     let inner = shared.lock();
     let follows = matches!(
         &inner.process,

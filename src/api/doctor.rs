@@ -8,7 +8,7 @@ use super::error::Error;
 use super::status::find;
 use crate::convert::diagnosis;
 use crate::domain::doctor::{self, Patient, Voter};
-use crate::domain::plan::Finding;
+use crate::domain::plan::{FRESH, Finding};
 use crate::domain::types::{ClusterName, MemberName};
 use crate::domain::{ClusterState, ControlState};
 use crate::pb::v1;
@@ -72,7 +72,7 @@ pub(super) struct Examined {
 
 impl Examined {
     pub(super) fn by(view: Arc<View>) -> Self {
-        let voters = view.controllers.iter().map(voter).collect();
+        let voters = view.controllers.iter().map(|controller| voter(&view, controller)).collect();
         Self { view, voters, nothing: ClusterView::default() }
     }
 
@@ -104,7 +104,17 @@ impl Examined {
     }
 }
 
-fn voter(controller: &Controller) -> Voter {
+/// The address that the agent on `node` has registered, if one of its members reports.
+fn advertised_address(view: &View, node: &str) -> Option<String> {
+    view.state.clusters.iter().find_map(|(cluster, state)| {
+        let (name, member) =
+            state.members.iter().find(|(_, member)| member.node.as_str() == node)?;
+        let observed = view.clusters.get(cluster)?.observations.members.get(name)?;
+        member.agent_address.clone().filter(|_| view.now.since(observed.at) <= FRESH)
+    })
+}
+
+fn voter(view: &View, controller: &Controller) -> Voter {
     let host = controller.address.rsplit_once(':').map_or("", |(host, _)| host).to_owned();
     Voter {
         name: controller.name.clone(),
@@ -114,5 +124,6 @@ fn voter(controller: &Controller) -> Voter {
         lag_entries: controller.lag_entries,
         stalled: controller.stalled,
         address: controller.address.clone(),
+        advertised: advertised_address(view, &controller.name),
     }
 }

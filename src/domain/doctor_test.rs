@@ -556,6 +556,13 @@ fn controllers_that_do_not_follow() {
     // How long ago is not known, and it has the log.
     assert_eq!(with(None, Some(0)), []);
 
+    let mut moved = voters("x y z");
+    (moved[2].silent, moved[2].address) = (ms(7_000), "z:7400".to_owned());
+    moved[2].advertised = Some("w:7400".to_owned());
+    assert!(
+        group(&moved)[0].todo.contains("n3 runs at w:7400, but the leader contacts it at z:7400")
+    );
+
     let mut stalled = voters("x y z");
     (stalled[1].lag_entries, stalled[1].stalled) = (Some(1), ms(9_000));
     assert_eq!(group(&stalled), []);

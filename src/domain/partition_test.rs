@@ -28,8 +28,9 @@ fn plan_blocked(bench: &Bench, leader: &mut Leader, ms: u64, blocked: &[(&str, &
         let own = blocked.iter().find(|(who, _)| *who == name);
         report.connectivity.blocked =
             own.map(|(_, peers)| BlockedReplication { epoch, reachable: names(peers) });
-        if state.active_primary() == Some(&m(name)) {
-            report = primary(name, epoch.0, "", Some(&state.syncs));
+        if state.open_tenure().is_some_and(|tenure| tenure.member == m(name)) {
+            let confirmed = state.active_primary().map(|_| state.syncs.as_slice());
+            report = primary(name, epoch.0, "", confirmed);
         }
         leader.hears(name, report);
     }
@@ -93,6 +94,16 @@ fn the_unreachable_primary_is_not_chosen_again() {
     let Some(Change::Grant(grant)) = leader.plan(&bench).proposal else { panic!("no grant") };
     assert_eq!(grant.member, m("b"));
     bench.ok(Change::Grant(grant));
+}
+
+#[test]
+fn a_new_primary_that_nobody_can_reach_is_replaced_before_it_opens() {
+    let (mut bench, mut leader) = cluster("a b c", 1);
+    bench.close(CloseReason::LeaseLost, false);
+    let evidence = vec![sealed("b", 3, 2, 500), sealed("c", 3, 2, 500)];
+    bench.ok(grant(&bench, "b", evidence, any(3, 1, "a c")));
+    bench.ok(promotion(&bench, 500));
+    assert!(closes(&plan_blocked(&bench, &mut leader, 12_000, &[("a", "c"), ("c", "a")])));
 }
 
 #[test]

@@ -81,11 +81,12 @@ pub(super) async fn watch<RT: AsyncRuntime>(
     service: Service<RT>,
     engine: Arc<dyn KvEngine>,
     greet: Greeter,
-    own: u64,
+    (own, address): (u64, String),
     (silence, publish): (Duration, watch::Sender<bool>),
 ) {
     let metrics = core.metrics();
     drop(core);
+    let mut warned = false;
     loop {
         RT::sleep(silence).await;
         {
@@ -101,6 +102,16 @@ pub(super) async fn watch<RT: AsyncRuntime>(
             continue;
         }
         let answers = greet(None).await;
+        let stored = answers.values().find_map(|answer| answer.group.get(&own));
+        if !warned && let Some(stored) = stored.filter(|peer| peer.address != address) {
+            warned = true;
+            tracing::warn!(
+                configured = %address,
+                stored = %stored.address,
+                "no Raft leader contacts this controller, and the others have stored a different \
+                 address for it. Hint: set the new address in [[controller]] on the other controllers"
+            );
+        }
         if !answers.values().any(|a| a.established && a.gone.contains(&own)) {
             continue;
         }

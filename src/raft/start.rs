@@ -172,7 +172,7 @@ impl<RT: AsyncRuntime, T: Transport> Starting<RT, T> {
             service.clone(),
             engine,
             greet.clone(),
-            *node_id,
+            (*node_id, members.get(node_id).map(|own| own.address.clone()).unwrap_or_default()),
             watching,
         );
         drop(RT::spawn(watching));

@@ -30,6 +30,8 @@ pub struct Voter {
     pub stalled: Option<Duration>,
     /// The address at which the leader contacts it.
     pub address: String,
+    /// The address that the agent on its node advertises, while that agent reports.
+    pub advertised: Option<String>,
 }
 
 /// What is wrong with the controllers.
@@ -97,10 +99,17 @@ fn follows(voter: &Voter, found: &mut Vec<Diagnosis>) {
         found.push(Diagnosis { node: Some(name.clone()), ..Diagnosis::warning(check, what, todo) });
         return;
     }
-    let todo = format!(
-        "see that hanode runs on {name}, and that the leader can reach it at {address}; if its \
-         address has changed, update [[controller]] on the other controllers and restart them"
-    );
+    let moved = voter.advertised.as_ref().filter(|advertised| *advertised != address);
+    let todo = match moved {
+        Some(advertised) => format!(
+            "{name} runs at {advertised}, but the leader contacts it at {address}: set the new \
+             address in [[controller]] on the other controllers and restart hanode there, one at a time"
+        ),
+        None => format!(
+            "see that hanode runs on {name}, and that the leader can reach it at {address}; if that \
+             address has changed, update [[controller]] on the other controllers"
+        ),
+    };
     let what = match (voter.silent, voter.lag_entries) {
         (Some(silent), _) if silent > SILENT => {
             format!("controller {} has not answered for {} s", voter.name, silent.as_secs())

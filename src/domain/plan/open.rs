@@ -57,7 +57,9 @@ impl Pass<'_> {
                         expect_syncs: self.state.syncs.clone(),
                         postmaster_start_us,
                     }),
-                    None => sync_change.or_else(|| self.operation_overdue(findings)),
+                    None => sync_change
+                        .or_else(|| self.operation_overdue(findings))
+                        .or_else(|| self.primary_unreachable(tenure, view, findings)),
                 }
             }
             Stage::Active { .. } => self

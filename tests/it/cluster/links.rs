@@ -9,11 +9,11 @@ const LEASE_AND_MORE: Duration = Duration::from_secs(7);
 
 fn options() -> Options {
     let timing = vec!["ttl_ms = 6000".to_owned(), "suspect_ms = 5000".to_owned()];
-    Options { timing, ..Options::default() }
+    Options { timing, cluster: vec!["shrink_after_ms = 8000".to_owned()], ..Options::default() }
 }
 
 #[test]
-fn a_primary_survives_slow_replies_and_a_broken_link_to_the_raft_leader() {
+fn only_blocked_replication_costs_the_primary() {
     PrivateNetwork::run(3, |network| async {
         let cluster = Cluster::start_on("slow_and_broken_links", network, &options()).await;
         let leader = cluster.settled_leader().await.index;
@@ -36,17 +36,9 @@ fn a_primary_survives_slow_replies_and_a_broken_link_to_the_raft_leader() {
         assert_eq!(during.epoch(), epoch, "one broken link cost the primary: {during:?}");
         assert!(!during.is_closed(), "{during:?}");
         cluster.network().heal(primary);
-        cluster.judge(writers, since).await;
-    });
-}
 
-#[test]
-fn a_primary_that_no_standby_can_reach_is_replaced() {
-    PrivateNetwork::run(3, |network| async {
-        let cluster = Cluster::start_on("replication_blocked", network, &options()).await;
-        let (since, writers) = (Instant::now(), vec![cluster.writer(Mode::Fresh)]);
-        cluster.rows_flow(20).await;
-        let epoch = cluster.healed().await.epoch();
+        eprintln!("-- no standby can connect to the primary");
+        assert_eq!(cluster.healed().await.epoch(), epoch);
         let old = cluster.primary().await;
         for standby in cluster.standbys().await {
             // A reset ends the stream at once. Dropped packets only add the replication timeout.
