@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
+use std::io::ErrorKind;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -73,7 +74,7 @@ pub fn boot_time() -> SystemTime {
 /// Looks for complete WAL records after the end of replay.
 ///
 /// # Errors
-/// `wal_dir` cannot be listed.
+/// `wal_dir` cannot be listed, or a segment cannot be read.
 pub fn find_damage(
     wal_dir: &Path,
     segment_bytes: u64,
@@ -81,7 +82,7 @@ pub fn find_damage(
 ) -> Result<Option<Damage>, files::Error> {
     let reader = Reader::new(wal_dir, segment_bytes, tail)?;
     let start = tail.replayed.0.max(page_start(tail.replayed.0) + reader.header(tail.replayed.0));
-    let page = reader.page(page_start(start)).unwrap_or_default();
+    let page = reader.page(page_start(start))?.unwrap_or_default();
     let bytes = page.get(offset(start)..).unwrap_or_default();
     let length = field(bytes, 0).map_or(0, |length| u64::from(u32::from_ne_bytes(length)));
 
@@ -107,7 +108,7 @@ pub fn find_damage(
             && reader.is_older_than(found / segment_bytes, tail.booted)
     };
     let from = if tail.written_here { page_start(start) + PAGE_BYTES } else { start + 8 };
-    if let Some(found) = reader.find_record(start, from, may_be_torn) {
+    if let Some(found) = reader.find_record(start, from, may_be_torn)? {
         return Ok(Some(Damage::LaterRecord(Lsn(found))));
     }
     let is_atomic = has_header && (end - 1) / SECTOR_BYTES == start / SECTOR_BYTES;
@@ -149,14 +150,23 @@ impl Reader {
         page - headers + (lsn - page).saturating_sub(self.header(lsn))
     }
 
-    /// The page at `address`, unless it is unwritten, unreadable or left over in a recycled segment.
-    fn page(&self, address: u64) -> Option<Vec<u8>> {
-        let read = |path: &PathBuf| {
-            let mut page = vec![0; PAGE_BYTES as usize];
-            File::open(path).ok()?.read_exact_at(&mut page, address % self.segment_bytes).ok()?;
-            (u64::from_ne_bytes(field(&page, 8)?) == address).then_some(page)
-        };
-        self.segments.get(&(address / self.segment_bytes))?.iter().rev().find_map(read)
+    /// The page at `address`, unless it is missing, unwritten or left over in a recycled segment.
+    fn page(&self, address: u64) -> Result<Option<Vec<u8>>, files::Error> {
+        let paths = self.segments.get(&(address / self.segment_bytes));
+        let mut page = vec![0; PAGE_BYTES as usize];
+        for path in paths.into_iter().flatten().rev() {
+            let at = address % self.segment_bytes;
+            match File::open(path).and_then(|file| file.read_exact_at(&mut page, at)) {
+                Ok(()) if field(&page, 8).map(u64::from_ne_bytes) == Some(address) => {
+                    return Ok(Some(page));
+                }
+                Err(e) if !matches!(e.kind(), ErrorKind::NotFound | ErrorKind::UnexpectedEof) => {
+                    return Err(files::Error::new("read", path, e));
+                }
+                _ => {}
+            }
+        }
+        Ok(None)
     }
 
     /// A short file of segment `number` or of the next one, which the last record may reach.
@@ -176,7 +186,12 @@ impl Reader {
 
     /// The first intact record from `from` on that was written after the one at `start`. A record for which `skip` holds ends
     /// the search in its segment.
-    fn find_record(&self, start: u64, from: u64, skip: impl Fn(u64) -> bool) -> Option<u64> {
+    fn find_record(
+        &self,
+        start: u64,
+        from: u64,
+        skip: impl Fn(u64) -> bool,
+    ) -> Result<Option<u64>, files::Error> {
         let (mut address, mut unwritten_segments) = (page_start(from), 0);
         for number in self.segments.keys() {
             let segment_end = (number + 1) * self.segment_bytes;
@@ -187,7 +202,7 @@ impl Reader {
             let mut unwritten_pages = 0;
             unwritten_segments += 1;
             while address < segment_end && unwritten_pages < UNWRITTEN_PAGES_MAX {
-                let Some(page) = self.page(address) else {
+                let Some(page) = self.page(address)? else {
                     unwritten_pages += 1;
                     address += PAGE_BYTES;
                     continue;
@@ -202,7 +217,7 @@ impl Reader {
                 };
                 match (first.next_multiple_of(8)..address + PAGE_BYTES).step_by(8).find(is_record) {
                     Some(found) if skip(found) => break,
-                    Some(found) => return Some(found),
+                    Some(found) => return Ok(Some(found)),
                     None => address += page_start(continued).max(PAGE_BYTES),
                 }
             }
@@ -210,7 +225,7 @@ impl Reader {
                 break;
             }
         }
-        None
+        Ok(None)
     }
 }
 

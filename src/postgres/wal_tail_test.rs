@@ -175,3 +175,26 @@ fn a_write_torn_by_a_power_loss_is_not_damage() {
     wal.append(40);
     assert_eq!(check(&wal.write(), rebooted), Some(Damage::LaterRecord(Lsn(later))));
 }
+
+#[test]
+fn a_new_timeline_without_its_first_segment_is_found() {
+    // A standby that waits for the rest of a record at a segment boundary streams the new timeline from there.
+    let (mut promoted, replayed) = Wal::replayed();
+    let mut old = promoted.clone();
+    old.append(2 * SEGMENT as usize);
+    old.bytes.truncate(2 * SEGMENT as usize);
+    while promoted.append(64) < 2 * SEGMENT + 1_000 {}
+    let (dir, source) = (old.write(), promoted.write());
+    let name = wal::Segment { timeline: Timeline(2), number: 2 }.file_name(SEGMENT);
+    std::fs::copy(segment(&source, 2), dir.path().join(name)).unwrap();
+    assert!(matches!(check(&dir, tail(replayed, None)), Some(Damage::LaterRecord(_))));
+}
+
+#[test]
+fn a_read_error_is_no_evidence() {
+    let (wal, replayed) = Wal::replayed();
+    let dir = wal.write();
+    std::fs::remove_file(segment(&dir, 1)).unwrap();
+    std::fs::create_dir(segment(&dir, 1)).unwrap();
+    assert!(find_damage(dir.path(), SEGMENT, &tail(replayed, Some(2 * SEGMENT))).is_err());
+}

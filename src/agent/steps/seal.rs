@@ -24,6 +24,8 @@ const READY_POLL: Duration = Duration::from_millis(5);
 const READY_POLL_MAX: Duration = Duration::from_millis(40);
 /// How long a standby may take to come to rest. Measured: 23 to 37 ms.
 const SEAL: Duration = Duration::from_secs(3);
+/// How long replay must stay before WAL that follows it is reported as unreadable.
+const CONFIRM_UNREADABLE: Duration = Duration::from_millis(500);
 /// How often the standby is looked at.
 const POLL: Duration = Duration::from_millis(2);
 /// For how many of the startup process's looks for more replay must rest.
@@ -76,6 +78,13 @@ pub async fn seal<RT: Runtime, D: Driver>(
         true => None,
         false => driver.unreadable_wal(timeline, lsn, received).await?,
     };
+    if unreadable.is_some() {
+        // The verdict is durable, and a starved startup process may just not have read the WAL yet.
+        RT::sleep(CONFIRM_UNREADABLE).await;
+        if server.standby_status().await?.replay != Some(lsn) {
+            return Err(Error::NotReady(format!("replay has continued past {lsn}")));
+        }
+    }
     Ok(Position { wal_epoch, lsn, lineage, unreadable })
 }
 
