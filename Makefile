@@ -20,6 +20,7 @@ OTHERS := --workspace $(addprefix --exclude ,$(WITH_MUTANTS))
 # Rules that the model checker does not know, and whose lack a simulation finds within a few plans.
 QUICK_MUTANTS := names-after-promotion walsenders-not-refreshed grant-is-lease followed-epoch-counts timeline-not-epoch \
 	record-not-synced reopens-after-crash death-is-proof guard-not-armed guard-counts-monotonic follows-diverged \
+	failed-promotion-keeps-rank no-catch-up \
 	opens-with-newest counting-member-leaves asks-one-controller peer-missing promise-forgotten promise-not-kept
 
 SCRIPTS := $(wildcard scripts/*.sh) $(wildcard packaging/*.sh) $(wildcard packaging/debian/*) \

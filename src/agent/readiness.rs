@@ -133,7 +133,9 @@ fn replaced_alarm(found: &Installation) -> Option<Alarm> {
     if found.replaced.is_empty() || found.defect.is_some() {
         return None;
     }
-    let named: Vec<&str> = found.replaced.iter().take(FILES_NAMED).map(String::as_str).collect();
+    // File names only: an alarm's text is cut off, and PostgreSQL's error has to fit.
+    let names = found.replaced.iter().filter_map(|path| path.rsplit('/').next());
+    let named: Vec<&str> = names.take(FILES_NAMED).collect();
     let mut text = format!("PostgreSQL needs a restart: {}", named.join(", "));
     if found.replaced.len() > FILES_NAMED {
         text.push_str(&format!(" and {} more", found.replaced.len() - FILES_NAMED));
@@ -154,11 +156,11 @@ async fn run_checks<RT: Runtime, D: Database, C: Clock>(
     loop {
         RT::sleep(TICK).await;
         let (Some(server), Some(state)) = (server(shared), shared.state()) else { continue };
-        if state.active_primary().is_none() || state.operation.is_some() {
-            continue;
-        }
+        // Checks continue during a rolling restart, which waits for a standby that passes them.
+        let hands_over = state.operation.as_ref().is_some_and(|op| op.kind.handover().is_some());
+        let is_settled = state.active_primary().is_some() && !hands_over;
         let now = shared.clock.now();
-        if now.since(planned_at) >= RECHECK_DELAY {
+        if is_settled && now.since(planned_at) >= RECHECK_DELAY {
             let found = installation.borrow().clone().unwrap_or_default();
             let mut checks: BTreeSet<_> =
                 found.databases.into_iter().map(Check::Database).collect();
@@ -169,7 +171,7 @@ async fn run_checks<RT: Runtime, D: Database, C: Clock>(
             schedule.set_checks(checks);
             planned_at = now;
         }
-        if let Some(check) = schedule.next(now).cloned() {
+        if let Some(check) = schedule.next(now).filter(|_| is_settled).cloned() {
             let work = shared.database.check_readiness(&check, &state);
             let verdict = RT::timeout(CHECK_TIMEOUT, work).await.unwrap_or(Verdict::Unknown);
             schedule.record(&check, verdict, shared.clock.now());

@@ -45,7 +45,7 @@ use crate::domain::alarm::NoticeCode;
 use crate::domain::desired::{Desired, desired_on};
 use crate::domain::generation::Generation;
 use crate::domain::observation::Data;
-use crate::domain::readiness::PROMOTION_FAILED;
+use crate::domain::readiness::{AUTOMATIC_RESTART, PROMOTION_FAILED};
 use crate::domain::reconcile::{Action, EndReason, Process, reconcile};
 use crate::domain::record::MemberRecord;
 use crate::domain::state::{ClusterState, Phase, Stage};
@@ -147,6 +147,8 @@ struct Worker<RT, T, D, C> {
     /// How many promotions in a row the operator's program has declined, and until when none is accepted.
     declined: u32,
     accept_at: BootTime,
+    /// Whether PostgreSQL failed the last promotion.
+    promotion_failed: bool,
     /// When a catch-up that failed may be tried again.
     catch_up_at: BootTime,
     /// When it is written down again how far the data is, and where parts of it lie.
@@ -252,6 +254,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
             wish: None,
             declined: 0,
             accept_at: BootTime::default(),
+            promotion_failed: false,
             catch_up_at: BootTime::default(),
             reached_at: BootTime::default(),
             parts_at: BootTime::default(),
@@ -503,7 +506,9 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                     }
                     hooks::Verdict::GoOn => {
                         self.declined = 0;
-                        self.promote(epoch, &sync, state).await
+                        let outcome = self.promote(epoch, &sync, state).await;
+                        self.note_promotion(outcome.is_ok());
+                        outcome
                     }
                 };
                 return match outcome {
@@ -542,7 +547,11 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
                 work
             }
             Action::Restart => {
-                let text = "it is restarted, as the operator asked".to_owned();
+                let job = state.jobs.get(&self.shared.member.name);
+                let text = match job.is_some_and(|job| job.by == AUTOMATIC_RESTART) {
+                    true => "restarting to load the installed PostgreSQL binaries",
+                    false => "it is restarted, as the operator asked",
+                };
                 self.shared.notice(NoticeCode::Restarted, text);
                 self.stop_server().await
             }

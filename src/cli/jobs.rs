@@ -23,7 +23,7 @@ pub(super) struct RestartArgs {
     /// All members, one after the other: the standbys first, the primary last, by a switchover
     #[arg(long, conflicts_with = "member")]
     rolling: bool,
-    /// With --rolling: only members with settings that wait for a restart
+    /// With --rolling: only members with pending settings or replaced binaries
     #[arg(long, requires = "rolling")]
     pending: bool,
     /// Restart MEMBER even if it is the primary: writes stop until it is back

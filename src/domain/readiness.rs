@@ -14,6 +14,8 @@ use super::types::{BootTime, MemberName};
 pub const AUTOMATIC_RESTART: &str = "quorate (binaries replaced)";
 /// Start of the problem that a member reports after a failed promotion.
 pub const PROMOTION_FAILED: &str = "promotion failed";
+/// Marks the alarm about a peer that does not answer the TCP handshake.
+pub const NO_ANSWER: &str = "no answer to the TCP handshake";
 /// Subject of the alarm about an installation that a restart would not repair.
 pub const INSTALLATION: &str = "installation";
 
@@ -173,9 +175,9 @@ pub fn failures<'a>(
 ) -> Vec<&'a Alarm> {
     let counts = |alarm: &&Alarm| match (alarm.code, unreachable_peer(alarm)) {
         (AlarmCode::BinariesReplaced, _) => true,
-        // A peer without a free WAL sender is not this member's fault, and raising the limit takes a
-        // switchover.
-        (_, Some(peer)) => is_up(peer) && !alarm.text.contains("max_wal_senders"),
+        _ if lacks_wal_sender(alarm) => false,
+        // A peer that does not answer counts against that peer alone.
+        (_, Some(peer)) => is_up(peer) && !alarm.text.contains(NO_ANSWER),
         // A database that has the same defect on the primary gets no worse.
         (AlarmCode::ReadinessCheck, None) => {
             let shared = primary.is_some_and(|primary| primary.alarms.contains(*alarm));
@@ -186,7 +188,16 @@ pub fn failures<'a>(
     standby.alarms.iter().filter(counts).collect()
 }
 
-/// The peer that an alarm's member cannot replicate from, if the alarm is about that.
-pub fn unreachable_peer(alarm: &Alarm) -> Option<&str> {
+/// Whether the member that sent `report` cannot open a replication connection to `peer`.
+pub fn cannot_reach(report: &Report, peer: &MemberName) -> bool {
+    report.alarms.iter().any(|a| unreachable_peer(a) == Some(peer.as_str()) && !lacks_wal_sender(a))
+}
+
+/// A peer without a free WAL sender must not block a switchover: raising the limit takes one.
+fn lacks_wal_sender(alarm: &Alarm) -> bool {
+    unreachable_peer(alarm).is_some() && alarm.text.contains("max_wal_senders")
+}
+
+fn unreachable_peer(alarm: &Alarm) -> Option<&str> {
     alarm.subject.strip_prefix(REPLICATION).filter(|_| alarm.code == AlarmCode::ReadinessCheck)
 }

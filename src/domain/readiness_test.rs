@@ -14,7 +14,7 @@ use super::observation::{Condition, Report, Sealed};
 use super::operation::Restart;
 use super::plan::{CATCH_UP_START_TIMEOUT, OperationProblem, restart_check, switchover_check};
 use super::plan_test::{ended, grantee, settled};
-use super::readiness::{Check, Schedule, Verdict};
+use super::readiness::{Check, NO_ANSWER, Schedule, Verdict};
 use super::space::Space;
 use super::state::CloseReason;
 use super::types::{Epoch, Lsn};
@@ -95,6 +95,42 @@ fn a_healthy_standby_catches_up_before_it_is_promoted() {
     hear(&bench, &mut leader, 900, 900);
     assert_eq!(fail_promotion(&mut bench, &mut leader), "c");
     assert_eq!(bench.state().catch_up, None);
+}
+
+#[test]
+fn the_next_standby_catches_up_if_the_first_does_not() {
+    let (mut bench, mut leader) = settled("a b c d", 1);
+    leader.observed.level = Level::THIRD;
+    leader.hears("a", ended("a", 2, true));
+    bench.ok(leader.plan(&bench).proposal.unwrap());
+    let mut turns = Vec::new();
+    for _ in 0..3 {
+        hear(&bench, &mut leader, 900, 500);
+        leader.hears("b", replaced(sealed_report(&at(&bench, "b", 900))));
+        leader.hears("d", sealed_report(&at(&bench, "d", 400)));
+        let change = leader.plan(&bench).proposal.unwrap();
+        turns.push(match &change {
+            Change::CatchUp(order) => format!("{} catches up", order.member),
+            _ => grantee(Some(change.clone())),
+        });
+        bench.ok(change);
+        leader.plan(&bench);
+        leader.pass_ms(CATCH_UP_START_TIMEOUT.as_millis() as u64);
+    }
+    assert_eq!(turns, ["c catches up", "d catches up", "b"]);
+}
+
+#[test]
+fn a_peer_that_does_not_answer_counts_against_that_peer() {
+    let (bench, mut leader) = settled("a b c", 1);
+    let mut report = standby("c", 2, 500);
+    let subject = Check::Replication(m("b")).subject();
+    report.alarms.push(Alarm::about(AlarmCode::ReadinessCheck, subject, NO_ANSWER));
+    leader.hears("c", report);
+    let check =
+        |name| switchover_check(bench.state(), &leader.observed, Some(&m(name)), leader.now);
+    assert!(check("b").is_err());
+    assert_eq!(check("c"), Ok(m("c")));
 }
 
 #[test]

@@ -2,8 +2,11 @@
 //!
 //! None of them causes an error on a healthy server, so they leave nothing in its log.
 
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+
+use tokio::net::TcpStream;
 
 use super::basebackup::Source;
 use super::binaries::Binaries;
@@ -18,6 +21,8 @@ pub const WRITE_CHECK_FILE: &str = "pgsql_tmp.quorate";
 const APPLICATION_NAME: &str = "quorate readiness";
 /// Longer than the `connect_timeout` of a [`Source`].
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(7);
+/// Long enough for two retransmissions of a lost SYN.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// A `datconnlimit` of -2 marks a database that is being dropped. MULE_INTERNAL has no conversion to
 /// the UTF8 of our sessions.
@@ -174,6 +179,21 @@ pub async fn connect_for_replication(binaries: &Binaries, user: &OsUser, peer: &
         Ok(output) => replication_verdict(&output.stderr),
         Err(_) => Verdict::Unknown,
     }
+}
+
+/// Whether a TCP handshake with the peer gets no answer. The kernel answers however slow PostgreSQL is,
+/// so this tells a firewall from an overloaded server.
+pub async fn drops_connections(peer: &Source) -> bool {
+    // Without a known address, the wait could be for the resolver.
+    let hosts = peer.connection.get("hostaddr").unwrap_or(&peer.host);
+    for host in hosts.split(',') {
+        let Ok(address) = host.parse::<IpAddr>() else { return false };
+        let handshake = TcpStream::connect((address, peer.port));
+        if tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await.is_ok() {
+            return false;
+        }
+    }
+    true
 }
 
 fn replication_verdict(stderr: &str) -> Verdict {

@@ -11,13 +11,13 @@ use super::error::{self, Result};
 use super::{PgDatabase, blocking, lock};
 use crate::agent::driver::{Error, Installation};
 use crate::agent::steps::following::ASK;
-use crate::domain::readiness::{Check, Verdict};
+use crate::domain::readiness::{Check, NO_ANSWER, Verdict};
 use crate::domain::state::ClusterState;
 use crate::postgres::binaries::Binaries;
 use crate::postgres::installation::{self, Fingerprint, WAL_RECEIVER_LIBRARY, is_server};
 use crate::postgres::readiness::{self, Library, WRITE_CHECK_FILE, lasting_error};
 use crate::postgres::sql::Session;
-use crate::postgres::{connect, files};
+use crate::postgres::{binaries, connect, dry_start, files, os_user};
 
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -58,6 +58,9 @@ impl PgDatabase {
             let message = lasting_error(&failed).map(str::to_owned);
             receiver_error = Some(message.ok_or_else(|| error::sql(failed))?);
         }
+        // A trial start would run this command, which can have effects or ask a person.
+        let passphrase = session.setting("ssl_passphrase_command").await.map_err(error::sql)?;
+        let may_try_start = passphrase.is_none_or(|command| command.is_empty());
         drop(session);
         let defect = match &receiver_error {
             // The same executable would fail to load it again.
@@ -65,23 +68,27 @@ impl PgDatabase {
                 Some(format!("a new WAL receiver cannot start: {error}"))
             }
             _ if replaced.is_empty() => None,
-            _ => self.installed_server_error().await?,
+            _ => self.installed_server_error(may_try_start).await?,
         };
         let replaced = replaced.iter().map(|path| path.display().to_string()).collect();
         Ok(Installation { replaced, receiver_error, defect, databases })
     }
 
-    /// Why the installed programs could not replace the running ones.
-    async fn installed_server_error(&self) -> Result<Option<String>> {
-        use crate::postgres::{binaries, os_user};
+    /// Why a restart with the installed programs and preloaded libraries would fail.
+    async fn installed_server_error(&self, may_try_start: bool) -> Result<Option<String>> {
         let (dir, major) = (self.binaries.dir(), self.binaries.major());
-        match Binaries::check(&dir, Some(major), &self.user).await {
-            Ok(_) => Ok(None),
-            Err(binaries::Error::Run(slow @ os_user::Error::Deadline { .. })) => {
-                Err(Error::NotReady(slow.to_string()))
+        let error = match Binaries::check(&dir, Some(major), &self.user).await {
+            Ok(_) if may_try_start => {
+                let trial = dry_start::would_say(&self.binaries, &self.user, &self.settings.layout);
+                trial.await.map_err(error::start)?
             }
-            Err(error) => Ok(Some(format!("the installed PostgreSQL would not start: {error}"))),
-        }
+            Ok(_) => None,
+            Err(binaries::Error::Run(slow @ os_user::Error::Deadline { .. })) => {
+                return Err(Error::NotReady(slow.to_string()));
+            }
+            Err(error) => Some(error.to_string()),
+        };
+        Ok(error.map(|error| format!("the installed PostgreSQL would not start: {error}")))
     }
 
     /// See [`crate::agent::driver::Database::check_readiness`].
@@ -125,6 +132,9 @@ impl PgDatabase {
         let user = self.settings.keyring.logins.now().replication.user().to_owned();
         let Ok(peer) = self.source(address, &user).await else { return Verdict::Unknown };
         let verdict = readiness::connect_for_replication(&self.binaries, &self.user, &peer).await;
+        if verdict == Verdict::Unknown && readiness::drops_connections(&peer).await {
+            return Verdict::Failed(format!("{NO_ANSWER} from {address}; check the firewall"));
+        }
         if matches!(verdict, Verdict::Failed(_))
             && let Ok(remote) = self.remote(address)
         {

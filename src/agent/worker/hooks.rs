@@ -60,6 +60,15 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
         self.accept_at = self.shared.clock.now().plus(wait);
     }
 
+    /// Delays the next attempt after two failed promotions in a row. If this member is the only
+    /// candidate, it would otherwise use up several epochs a second.
+    pub(super) fn note_promotion(&mut self, succeeded: bool) {
+        if self.promotion_failed && !succeeded {
+            self.accept_at = self.shared.clock.now().plus(DECLINED_MIN);
+        }
+        self.promotion_failed = !succeeded;
+    }
+
     /// Remembers that the hook after the bootstrap has run, or that it never will.
     pub(super) async fn record_bootstrap_hook(&self) -> Result<(), Error> {
         let (due, done, follows) = {

@@ -10,7 +10,7 @@ use super::super::rule::Rule;
 use super::super::space::Level;
 use super::super::state::{ClusterState, Operation, OperationKind, Outcome, Tenure};
 use super::super::types::{BootTime, Lsn, MemberName};
-use super::ranking::readiness_failures;
+use super::ranking::{is_unreachable, readiness_failures};
 use super::slots::{lacked_slots, listed};
 use super::version::is_outdated;
 use super::{
@@ -386,6 +386,10 @@ pub(super) fn target_problems(
     }
     for alarm in readiness_failures(state, observed, target, now) {
         let error = alarm.bounded().text;
+        problems.push(OperationProblem::NotReady { member: target.clone(), error });
+    }
+    if is_unreachable(state, observed, target, now) {
+        let error = "no other standby can open a replication connection to it".to_owned();
         problems.push(OperationProblem::NotReady { member: target.clone(), error });
     }
     if own.report.service.barred {

@@ -65,6 +65,22 @@ pub(super) fn readiness_failures<'a>(
     readiness::failures(&own.report, primary.map(|o| &*o.report), is_up)
 }
 
+/// Whether none of the standbys that would acknowledge the commits of `member` can connect to it.
+pub(super) fn is_unreachable(
+    state: &ClusterState,
+    observed: &Observations,
+    member: &MemberName,
+    now: BootTime,
+) -> bool {
+    let peers = state.members.keys().filter(|name| *name != member);
+    let mut standbys = peers
+        .filter(|name| state.may_confirm(name, member))
+        .filter_map(|name| fresh(observed, name, now))
+        .filter(|o| matches!(o.report.condition, Condition::Standby(_)))
+        .peekable();
+    standbys.peek().is_some() && standbys.all(|o| readiness::cannot_reach(&o.report, member))
+}
+
 impl Pass<'_> {
     fn handicap(&self, member: &MemberName) -> Handicap {
         if !self.has_space(member) {
@@ -85,16 +101,9 @@ impl Pass<'_> {
         if self.was_unreachable(member) {
             return Handicap::Unreachable;
         }
-        let failures = |name| readiness_failures(self.state, self.observed, name, self.now);
-        let is_standby = |name: &&MemberName| {
-            self.fresh(name).is_some_and(|o| matches!(o.report.condition, Condition::Standby(_)))
-        };
-        let peers = self.state.members.keys().filter(|name| *name != member).filter(is_standby);
-        let mut peers = peers.filter(|name| self.state.may_confirm(name, member)).peekable();
-        let is_about_it = |a: &&Alarm| readiness::unreachable_peer(a) == Some(member.as_str());
-        if peers.peek().is_some() && peers.all(|peer| failures(peer).iter().any(is_about_it)) {
+        if is_unreachable(self.state, self.observed, member, self.now) {
             Handicap::Unreachable
-        } else if failures(member).is_empty() {
+        } else if readiness_failures(self.state, self.observed, member, self.now).is_empty() {
             Handicap::None
         } else {
             Handicap::Unready
@@ -130,11 +139,15 @@ impl Pass<'_> {
         // promoted at all justifies that.
         let lossless = proof == Proof::Quorum;
         let hopeless = self.handicap(&longest.member) > Handicap::Unreachable;
-        for next in candidates {
+        // Each candidate gets one attempt to reach this end of WAL, in their order.
+        let tried = catch_up::current(self.state).filter(|o| o.source.end() >= longest.end());
+        let last_tried = tried.and_then(|o| candidates.iter().position(|s| s.member == o.member));
+        for (rank, next) in candidates.into_iter().enumerate() {
             let witnesses: Vec<Sealed> =
                 sealed.iter().filter(|s| s.end() <= next.end()).cloned().collect();
             let direct = grant(&witnesses).ok();
             if (direct.is_none() || !lossless)
+                && last_tried.is_none_or(|last| rank > last)
                 && let Some(order) = self.catch_up_order(next, longest)
             {
                 return Ok(Selection::CatchUp(order));
@@ -154,11 +167,9 @@ impl Pass<'_> {
             && !mutant::without(Mutant::NoCatchUp)
     }
 
-    /// A catch-up is ordered once for each end of WAL: if it fails, the next candidate has its turn.
     fn catch_up_order(&self, behind: &Sealed, source: &Sealed) -> Option<CatchUp> {
-        let tried = catch_up::current(self.state).is_some_and(|o| o.source.end() >= source.end());
         let possible = catch_up::is_possible(self.state, behind, source);
-        (self.supports_catch_up() && possible && !tried).then(|| CatchUp {
+        (self.supports_catch_up() && possible).then(|| CatchUp {
             epoch: self.state.epoch,
             member: behind.member.clone(),
             source: source.clone(),
