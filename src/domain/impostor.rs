@@ -14,41 +14,57 @@ use super::types::{BootTime, Lsn, MemberName};
 /// How long the reports must disagree. A late report or a reconnecting standby explains a shorter disagreement.
 pub const DISAGREEMENT_MIN: Duration = Duration::from_secs(5);
 
-/// The primary has a walsender for a member that reports that it is not streaming.
+/// How long the primary may try to terminate the impostor before the member leaves the synchronous standbys. That change
+/// restarts all walsenders, and so does the member's return, which lets the impostor compete for the slot again.
+pub const TERMINATION_GRACE: Duration = Duration::from_secs(5);
+
+/// The primary has a walsender for a member that has stopped receiving WAL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Disagreement {
+    /// Since when the primary has reported a higher LSN than the member.
     since: BootTime,
     /// The member's flush LSN by its own report; 0 while it is down.
     own: Lsn,
     /// Its flush LSN by the primary's last report.
     acknowledged: Lsn,
-    confirmed: bool,
+    /// When it became certain that another server streams.
+    confirmed: Option<BootTime>,
 }
 
 /// The disagreements in the current epoch of one cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Impostors(BTreeMap<MemberName, Disagreement>);
 
-/// The flush LSN of a member that reports that it is not streaming. A server that is starting may be streaming already.
-fn idle_at(condition: &Condition) -> Option<Lsn> {
+/// A member's flush LSN by its own report. A server that is starting may be streaming without knowing its LSN.
+fn own_lsn(condition: &Condition) -> Option<Lsn> {
     match condition {
         Condition::Down => Some(Lsn(0)),
-        Condition::Standby(view) if view.streaming.is_none() => Some(view.flushed),
+        Condition::Standby(view) => Some(view.flushed),
         _ => None,
     }
 }
 
 impl Impostors {
-    /// Whether another server has acknowledged WAL in this member's name since the member last streamed.
+    /// Whether another server has acknowledged WAL in this member's name since the member last received any.
     pub fn impersonates(&self, member: &MemberName) -> bool {
-        self.0.get(member).is_some_and(|d| d.confirmed) && !mutant::without(Mutant::CloneCounts)
+        self.confirmed(member).is_some()
     }
 
-    /// Ends the disagreement about a member that streams or receives WAL itself.
+    /// Whether that has outlasted [`TERMINATION_GRACE`].
+    pub fn persists(&self, member: &MemberName, now: BootTime) -> bool {
+        self.confirmed(member).is_some_and(|at| now.since(at) >= TERMINATION_GRACE)
+    }
+
+    fn confirmed(&self, member: &MemberName) -> Option<BootTime> {
+        self.0.get(member)?.confirmed.filter(|_| !mutant::without(Mutant::CloneCounts))
+    }
+
+    /// Ends the disagreement about a member that receives WAL itself. Its status is not enough: a WAL receiver shows
+    /// `streaming` for a moment before the primary refuses it the slot.
     pub fn note_member(&mut self, member: &MemberName, condition: &Condition) {
         let is_over = |d: &Disagreement| match condition {
-            Condition::Unknown => !d.confirmed,
-            known => idle_at(known) != Some(d.own),
+            Condition::Unknown => d.confirmed.is_none(),
+            known => own_lsn(known) != Some(d.own),
         };
         if self.0.get(member).is_some_and(is_over) {
             self.0.remove(member);
@@ -64,18 +80,24 @@ impl Impostors {
     ) {
         let fresh = |member: &MemberName| members.get(member).filter(|o| now.since(o.at) <= FRESH);
         self.0.retain(|member, d| {
-            fresh(member).is_some() && (d.confirmed || view.standbys.contains_key(member))
+            fresh(member).is_some() && (d.confirmed.is_some() || view.standbys.contains_key(member))
         });
         for (member, progress) in &view.standbys {
             let Some(observed) = fresh(member) else { continue };
-            let Some(own) = idle_at(&observed.report.condition) else { continue };
+            let condition = &observed.report.condition;
             let acknowledged = progress.flushed;
-            let new = Disagreement { since: now, own, acknowledged, confirmed: false };
+            let Some(own) = own_lsn(condition).filter(|own| acknowledged > *own) else { continue };
+            let streams = matches!(condition, Condition::Standby(own) if own.streaming.is_some());
+            if streams && !self.0.contains_key(member) {
+                continue;
+            }
+            let new = Disagreement { since: now, own, acknowledged, confirmed: None };
             let disagreement = self.0.entry(member.clone()).or_insert(new);
             // A walsender outlives its standby for a while, but its flush LSN does not advance.
-            let advances = acknowledged > disagreement.acknowledged.max(own);
-            disagreement.confirmed |=
-                advances && observed.at.since(disagreement.since) >= DISAGREEMENT_MIN;
+            let advances = acknowledged > disagreement.acknowledged;
+            if advances && !streams && observed.at.since(disagreement.since) >= DISAGREEMENT_MIN {
+                disagreement.confirmed.get_or_insert(now);
+            }
             disagreement.acknowledged = acknowledged;
         }
     }

@@ -92,10 +92,10 @@ fn disconnected(lsn: u64) -> Report {
     report
 }
 
-/// Ten seconds of reports. The arguments give `b`'s own report and its LSN on the primary for each second.
+/// Fifteen seconds of reports. The arguments give `b`'s own report and its LSN on the primary for each second.
 fn compare(own: impl Fn(u64) -> Report, acknowledged: impl Fn(u64) -> u64) -> (Bench, Leader) {
     let (bench, mut leader) = started();
-    for second in 0..10 {
+    for second in 0..15 {
         leader.pass_ms(1_000);
         hear(&mut leader, "b", own(second));
         hear(&mut leader, "c", standby("c", 2, 500));
@@ -117,6 +117,15 @@ fn an_impersonated_member_leaves_the_synchronous_standbys_until_it_streams() {
 }
 
 #[test]
+fn a_receiver_that_is_refused_the_slot_does_not_hide_an_impostor() {
+    let own = |second: u64| {
+        if second.is_multiple_of(2) { standby("b", 2, 500) } else { disconnected(500) }
+    };
+    let (_, leader) = compare(own, |second| 600 + second);
+    assert!(leader.observed.impostors.persists(&m("b"), leader.now));
+}
+
+#[test]
 fn ordinary_disagreements_are_no_impersonation() {
     let advancing = |second: u64| 600 + second;
     for (what, (_, leader)) in [
@@ -126,7 +135,7 @@ fn ordinary_disagreements_are_no_impersonation() {
         ("it cannot be observed", compare(|_| report("b", Condition::Unknown), advancing)),
         (
             "it has just reconnected",
-            compare(|s| if s < 6 { standby("b", 2, 500) } else { disconnected(500) }, advancing),
+            compare(|s| if s < 11 { standby("b", 2, 500) } else { disconnected(500) }, advancing),
         ),
     ] {
         assert!(!leader.observed.impostors.impersonates(&m("b")), "{what}");

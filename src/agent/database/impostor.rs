@@ -9,7 +9,7 @@
 //! A clone of a member has both its name and its slot. Only the leader can detect that: see `domain::impostor`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use super::{PgDatabase, lock};
 use crate::domain::alarm::{Alarm, AlarmCode, NoticeCode};
@@ -20,6 +20,9 @@ use crate::postgres::status::PrimaryStatus;
 
 /// How long after its last connection was ended a stranger is spoken of.
 const REMEMBERED: Duration = Duration::from_secs(60);
+
+/// A younger walsender may serve the member itself, which the leader has not heard yet.
+const CLONE_AGE_MIN: Duration = Duration::from_secs(4);
 
 /// What is known of strangers.
 #[derive(Debug, Default)]
@@ -64,7 +67,12 @@ impl PgDatabase {
         let names = &self.settings.keyring.names;
         let mut found = suspects(status, names);
         let impersonated = lock(&self.memory).life.impostors.impersonated.clone();
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let clones = status.walsenders.iter().filter_map(|walsender| {
+            let started = Duration::from_micros(u64::try_from(walsender.backend_start_us).ok()?);
+            if now.saturating_sub(started) < CLONE_AGE_MIN {
+                return None;
+            }
             let member = names.served(walsender).filter(|member| impersonated.contains(member))?;
             Some((walsender.pid, member.to_string()))
         });
@@ -74,7 +82,8 @@ impl PgDatabase {
             let watch = &mut lock(&self.memory).life.impostors;
             std::mem::replace(&mut watch.suspects, found.keys().copied().collect())
         };
-        for (pid, name) in found.into_iter().filter(|(pid, _)| before.contains(pid)) {
+        let is_certain = |pid: &i32| before.contains(pid) || clones.contains_key(pid);
+        for (pid, name) in found.into_iter().filter(|(pid, _)| is_certain(pid)) {
             let sql = format!(
                 "SELECT coalesce(client_addr::text, 'this machine') AS client, \
                  pg_terminate_backend(pid) AS ended FROM pg_stat_get_activity({pid}) \

@@ -12,7 +12,7 @@ impl Pass<'_> {
 
     /// Whether the member must leave the synchronous standbys because another server uses its name.
     pub(super) fn is_impersonated(&self, member: &MemberName) -> bool {
-        self.state.active_primary().is_some() && self.observed.impostors.impersonates(member)
+        self.state.active_primary().is_some() && self.observed.impostors.persists(member, self.now)
     }
 
     /// Explains each member that does not count because of a disagreement.

@@ -86,7 +86,9 @@ async fn a_copy_of_a_standby_does_not_acknowledge_commits() {
     })
     .await;
     original.start();
-    until("the impostor alarm is raised", HEAL, || async {
+    let primary = cluster.superuser(cluster.primary().await.index).await;
+    until("the clone's walsender is terminated", HEAL, || async {
+        primary.must("SELECT pg_logical_emit_message(true, 'test', '')").await;
         let history = cluster.hactl(&["history", "-n", "60"]).await.stdout;
         history.contains(&format!("while {member} itself was not streaming")).then_some(())
     })

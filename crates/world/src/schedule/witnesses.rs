@@ -40,7 +40,7 @@ pub(super) fn faults(rng: &mut Rng) -> Vec<Fault> {
     let kind = rng.below(3);
     // A clone is in place long enough to be detected, or only since the other standby lags.
     let is_detected = kind == 2 && rng.percent(50);
-    let lags = begin + if is_detected { 12_000 } else { 0 };
+    let lags = begin + if is_detected { 16_000 } else { 0 };
     let crash = lags + rng.between(2500, 3500);
     let links = Links { from: vec![Who::Holder], to: vec![other], traffic: Traffic::Replication };
     let down = |node, ms| Fault::at(crash, Kind::CrashMachine { node, torn: false }).lasting(ms);
