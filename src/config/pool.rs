@@ -185,7 +185,7 @@ mod tests {
                       [[proxy.pool]]\nuser = \"a\"\ndatabase = \"b\"\npool_size = 2";
         for (options, key, part) in [
             ("servers_max = 0", "servers_max", "not between"),
-            ("server_lifetime_ms = \"1h\"", "server_lifetime_ms", "whole number"),
+            ("server_lifetime_ms = \"1MB\"", "server_lifetime_ms", "whole number"),
             ("client_idle_timeout_ms = 0", "client_idle_timeout_ms", "not between"),
             ("assume_stateless_extensions = [\"*\"]", "assume_stateless_extensions", "name"),
             ("[proxy.pool]\nuser = \"a\"", "pool", "list of tables"),
