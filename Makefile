@@ -20,8 +20,9 @@ OTHERS := --workspace $(addprefix --exclude ,$(WITH_MUTANTS))
 # Rules that the model checker does not know, and whose lack a simulation finds within a few plans.
 QUICK_MUTANTS := names-after-promotion walsenders-not-refreshed grant-is-lease followed-epoch-counts timeline-not-epoch \
 	record-not-synced reopens-after-crash death-is-proof guard-not-armed guard-counts-monotonic follows-diverged \
-	failed-promotion-keeps-rank no-catch-up \
-	opens-with-newest counting-member-leaves asks-one-controller peer-missing promise-forgotten promise-not-kept
+	opens-with-newest counting-member-leaves asks-one-controller peer-missing promise-forgotten promise-not-kept \
+	failed-promotion-keeps-rank no-catch-up unreadable-wal-counts regressed-counts clone-counts late-reply-dropped no-forwarding \
+	unreachable-primary-kept no-damping reverted-not-resent reverted-votes
 
 SCRIPTS := $(wildcard scripts/*.sh) $(wildcard packaging/*.sh) $(wildcard packaging/debian/*) \
 	$(wildcard tests/*/*.sh) .ci/run
@@ -86,7 +87,8 @@ test-simulated: ## the part of `make test` that runs model checker and simulator
 	for profile in failsafe early; do \
 		$(SIM) run --seeds 8 --verify --profile $$profile \
 			--out $(CARGO_TARGET_DIR)/sim-plans || exit 1; done
-	for profile in settings data rude operator failsafe early; do \
+		$(SIM) run --seeds 6 --verify --profile degraded --out $(CARGO_TARGET_DIR)/sim-plans
+	for profile in settings data rude operator failsafe early witnesses; do \
 		$(SIM) run --seeds 8 --fast --profile $$profile \
 			--out $(CARGO_TARGET_DIR)/sim-plans || exit 1; done
 	$(SIM) mutants --seeds-max 100 --wall-s-max 1800 --jobs 2 $(addprefix --only ,$(QUICK_MUTANTS))
