@@ -16,6 +16,7 @@ use crate::convert;
 use crate::domain::access::Role;
 use crate::domain::command::Change;
 use crate::domain::level::Level;
+use crate::domain::observation::Condition;
 use crate::domain::operation::Later;
 use crate::domain::plan::{self, OperationProblem, Slots};
 use crate::domain::token::Token;
@@ -60,7 +61,6 @@ impl Operations {
     /// nobody, which says nothing of them. Leadership moves by itself soon after a change of primary.
     /// Also for a new report of the member that it is about: one that is late is no silence.
     /// Finally it waits for standbys that are reconnecting.
-
     pub(super) async fn informed(&self, cluster: &ClusterName, about: Option<&MemberName>) {
         let known = || {
             let view = self.source.view();
@@ -84,6 +84,21 @@ impl Operations {
             })
         };
         found(LOOK_EVERY, plan::RECONNECT_GRACE, || connected().then_some(())).await;
+    }
+
+    /// Waits until a new leader has seen a renewal of a primary that reports. Until then a healthy
+    /// primary looks like one that has lost its lease.
+    async fn first_renewal(&self, cluster: &ClusterName) {
+        let is_known = || {
+            let view = self.source.view();
+            let Some(seen) = view.clusters.get(cluster) else { return true };
+            let primary_reports = seen.observations.members.values().any(|o| {
+                matches!(o.report.condition, Condition::Primary(_))
+                    && view.now.since(o.at) <= plan::FRESH
+            });
+            seen.lease_age.is_some() || !primary_reports
+        };
+        found(LOOK_EVERY, plan::FRESH, || is_known().then_some(())).await;
     }
 
     pub(super) async fn switchover(
@@ -205,6 +220,7 @@ impl Operations {
         }
 
         self.informed(&cluster, None).await;
+        self.first_renewal(&cluster).await;
         let view = self.source.view();
         let seen = view.clusters.get(&cluster).cloned().unwrap_or_default();
         let mut answer = v1::FailoverResponse {

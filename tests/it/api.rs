@@ -303,6 +303,27 @@ async fn a_switchover_is_refused_if_the_standby_does_not_reconnect() {
 }
 
 #[tokio::test]
+async fn a_new_leader_waits_for_a_renewal_before_it_accepts_a_failover() {
+    let served = Served::new(Fake::leader()).await;
+    let mut api = api(&served).await;
+    let set_lease_age = |age| {
+        served.fake.learn(|view| {
+            Arc::make_mut(&mut view.clusters).get_mut(&main_cluster()).unwrap().lease_age = age;
+        });
+    };
+    set_lease_age(None);
+    let renew = async {
+        while *served.fake.barriers.lock().unwrap() == 0 {
+            tokio::task::yield_now().await;
+        }
+        set_lease_age(Some(Duration::ZERO));
+    };
+    let request = v1::FailoverRequest { cluster: "main".into(), ..Default::default() };
+    let (answer, ()) = within(async { tokio::join!(api.failover(request), renew) }).await;
+    assert_eq!(rules(&answer.unwrap_err()), ["failover.primary-gone"]);
+}
+
+#[tokio::test]
 async fn checks_stand_before_the_proposal_and_rejections_after_it() {
     let served = Served::new(Fake::leader()).await;
     let mut api = api(&served).await;
