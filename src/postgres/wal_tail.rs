@@ -218,7 +218,10 @@ impl Reader {
                 match (first.next_multiple_of(8)..address + PAGE_BYTES).step_by(8).find(is_record) {
                     Some(found) if skip(found) => break,
                     Some(found) => return Ok(Some(found)),
-                    None => address += page_start(continued).max(PAGE_BYTES),
+                    // The next segment may be of a newer timeline, in which this record does not continue.
+                    None => {
+                        address = segment_end.min(address + page_start(continued).max(PAGE_BYTES))
+                    }
                 }
             }
             if unwritten_segments >= UNWRITTEN_SEGMENTS_MAX {
