@@ -239,7 +239,8 @@ async fn take_step<S: Slots>(
             if !slots.make(name).await? {
                 return Ok(());
             }
-            let (seen, dropped) = slots.watch(|w| (w.seen.contains(name), w.dropped.remove(name)));
+            let (seen, dropped) =
+                slots.watch(|w| (!w.seen.insert(name.to_owned()), w.dropped.remove(name)));
             // The first one of a member is nothing that happened to it.
             if dropped {
                 let text = format!("{member} is heard of again: its slot was made again");
