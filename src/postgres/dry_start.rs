@@ -7,13 +7,14 @@
 //! directory of its own, where everything is a link to what is in the real one but the lock.
 //! PostgreSQL's documentation of it: manual, reference page of `postgres`, option `-C`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::io;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tracing::debug;
@@ -179,6 +180,7 @@ async fn start(
     static ATTEMPTS: AtomicU64 = AtomicU64::new(0);
     let number = ATTEMPTS.fetch_add(1, Ordering::Relaxed);
     let name = format!("{SCRATCH}{}-{number}", std::process::id());
+    let _attempt = Attempt::begin(name.clone());
     let (layout, owner, text) = (layout.clone(), user.clone(), text.map(str::to_owned));
     let (dir, config) = off(move || {
         // Beside the data: a path can leave the data directory, such as ../tls/server.crt.
@@ -239,6 +241,30 @@ async fn start(
     }
 }
 
+/// Names of the directories of attempts that somebody waits for. The worker and the readiness checks
+/// start attempts independently, and must not sweep each other's directory.
+static RUNNING: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+
+fn running() -> MutexGuard<'static, BTreeSet<String>> {
+    RUNNING.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Protects a directory from [`sweep`] until it is dropped.
+struct Attempt(String);
+
+impl Attempt {
+    fn begin(name: String) -> Self {
+        running().insert(name.clone());
+        Self(name)
+    }
+}
+
+impl Drop for Attempt {
+    fn drop(&mut self) {
+        running().remove(&self.0);
+    }
+}
+
 fn remove(dir: &Path) -> io::Result<()> {
     match fs::remove_dir_all(dir) {
         Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
@@ -250,7 +276,10 @@ fn remove(dir: &Path) -> io::Result<()> {
 fn sweep(above: &Path, prefix: &str) -> io::Result<()> {
     for entry in fs::read_dir(above)? {
         let entry = entry?;
-        if entry.file_name().to_string_lossy().starts_with(prefix)
+        let name = entry.file_name().to_string_lossy().into_owned();
+        let in_use = running().iter().any(|attempt| name.ends_with(attempt.as_str()));
+        if name.starts_with(prefix)
+            && !in_use
             && let Err(error) = remove(&entry.path())
         {
             debug!(%error, "what a dry start has left is not removed");

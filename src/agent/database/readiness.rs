@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::error::{self, Result};
 use super::{PgDatabase, blocking, lock};
@@ -20,6 +20,7 @@ use crate::postgres::sql::Session;
 use crate::postgres::{binaries, connect, dry_start, files, os_user};
 
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(5);
+const TRIAL_START_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The state of the checks for one run of PostgreSQL.
 #[derive(Default)]
@@ -29,6 +30,8 @@ pub(super) struct Cache {
     original: BTreeMap<PathBuf, Option<Fingerprint>>,
     /// Extension libraries that were loaded successfully, and need not be again until they change.
     loaded: BTreeMap<PathBuf, Fingerprint>,
+    /// The replaced files with which a trial start last succeeded, and when.
+    started: Option<(BTreeSet<PathBuf>, Instant)>,
 }
 
 impl PgDatabase {
@@ -60,7 +63,13 @@ impl PgDatabase {
         }
         // A trial start would run this command, which can have effects or ask a person.
         let passphrase = session.setting("ssl_passphrase_command").await.map_err(error::sql)?;
-        let may_try_start = passphrase.is_none_or(|command| command.is_empty());
+        let is_silent = passphrase.is_none_or(|command| command.is_empty());
+        // Only standbys restart automatically, and one may wait for weeks with the same files.
+        let is_recent = |(files, at): &(BTreeSet<PathBuf>, Instant)| {
+            *files == replaced && at.elapsed() < TRIAL_START_INTERVAL
+        };
+        let passed = lock(&self.memory).life.readiness.started.as_ref().is_some_and(is_recent);
+        let try_start = standby && is_silent && !passed;
         drop(session);
         let defect = match &receiver_error {
             // The same executable would fail to load it again.
@@ -68,17 +77,20 @@ impl PgDatabase {
                 Some(format!("a new WAL receiver cannot start: {error}"))
             }
             _ if replaced.is_empty() => None,
-            _ => self.installed_server_error(may_try_start).await?,
+            _ => self.installed_server_error(try_start).await?,
         };
+        if try_start && defect.is_none() {
+            lock(&self.memory).life.readiness.started = Some((replaced.clone(), Instant::now()));
+        }
         let replaced = replaced.iter().map(|path| path.display().to_string()).collect();
         Ok(Installation { replaced, receiver_error, defect, databases })
     }
 
     /// Why a restart with the installed programs and preloaded libraries would fail.
-    async fn installed_server_error(&self, may_try_start: bool) -> Result<Option<String>> {
+    async fn installed_server_error(&self, try_start: bool) -> Result<Option<String>> {
         let (dir, major) = (self.binaries.dir(), self.binaries.major());
         let error = match Binaries::check(&dir, Some(major), &self.user).await {
-            Ok(_) if may_try_start => {
+            Ok(_) if try_start => {
                 let trial = dry_start::would_say(&self.binaries, &self.user, &self.settings.layout);
                 trial.await.map_err(error::start)?
             }
