@@ -18,13 +18,24 @@ const INTERVAL: Duration = Duration::from_millis(10);
 const DIALLER: u32 = 0;
 
 impl Machine {
-    /// Runs a clone of `member` against this machine's server while the fault with this number lasts.
+    /// Runs a clone of `member` against this machine's server while the fault with this number lasts, or until the member
+    /// has its slot back: by then the alarm has made the operator stop the clone.
     pub(super) fn start_clone(&self, fault: usize, member: MemberName) {
         let (machine, scope) = (self.clone(), self.lock().scope);
         drop(exec::spawn_on(scope, async move {
             let conn = Conn { dialler: DIALLER, number: fault as u64 };
+            let mut has_streamed = false;
             while machine.lock().active.is_active(fault) {
-                machine.with(|inner, now| acknowledge(&mut inner.host.server, now, conn, &member));
+                let is_displaced = machine.with(|inner, now| {
+                    let server = &mut inner.host.server;
+                    acknowledge(server, now, conn, &member);
+                    has_streamed |= server.knows(conn);
+                    let slot = server.dir().and_then(|dir| dir.slots.get(&member.slot_name()));
+                    has_streamed && !server.knows(conn) && slot.is_some_and(|s| s.active.is_some())
+                });
+                if is_displaced {
+                    break;
+                }
                 Rt::sleep(INTERVAL).await;
             }
             machine.with(|inner, now| inner.host.server.closed(now, conn));

@@ -229,7 +229,8 @@ pub enum Kind {
         /// Where.
         node: Who,
     },
-    /// A clone takes a member's slot whenever it is free, and acknowledges WAL in the member's name. Lasts.
+    /// A clone takes a member's slot whenever it is free, and acknowledges WAL in the member's name. Lasts, at most
+    /// until the member has its slot back.
     CloneStandby {
         /// The primary that it connects to.
         node: Who,

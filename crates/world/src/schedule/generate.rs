@@ -182,7 +182,7 @@ pub fn generate(seed: u64, profile: Profile) -> Plan {
         let mut settings = settings(&mut rng, &topology, false, false);
         settings.upgraded = true;
         witnesses::adjust(&mut settings);
-        let mut faults = witnesses::faults(&mut rng);
+        let mut faults = witnesses::faults(seed, &mut rng);
         faults.sort_by_key(|f| f.at_ms);
         let (horizon_ms, operations) = (witnesses::HORIZON_MS, Vec::new());
         return Plan { seed, horizon_ms, heal_ms: HEAL_MS, topology, settings, faults, operations };

@@ -32,14 +32,14 @@ pub(super) fn adjust(settings: &mut Settings) {
     spec.shrink_after_ms = 10_000;
 }
 
-/// The faults of one plan.
-pub(super) fn faults(rng: &mut Rng) -> Vec<Fault> {
+/// The faults of one plan. Consecutive seeds take turns with the four kinds of plans.
+pub(super) fn faults(seed: u64, rng: &mut Rng) -> Vec<Fault> {
     let first = rng.below(2) as usize;
     let (witness, other) = (Who::Standby(first), Who::Standby(first + 1));
     let begin = START_MS + rng.between(4000, 6000);
-    let kind = rng.below(3);
+    let kind = seed % 4;
     // A clone is in place long enough to be detected, or only since the other standby lags.
-    let is_detected = kind == 2 && rng.percent(50);
+    let is_detected = kind == 2;
     let lags = begin + if is_detected { 16_000 } else { 0 };
     let crash = lags + rng.between(2500, 3500);
     let links = Links { from: vec![Who::Holder], to: vec![other], traffic: Traffic::Replication };
