@@ -231,7 +231,8 @@ async fn a_stranger_is_not_copied_and_lost_wal_is_told() {
         slots.get("quorate_b").is_some_and(|s| s.active_pid.is_none()).then_some(())
     })
     .await;
-    assert!(a.db.maintain(&upkeep_duty(&[])).await.unwrap().problems.is_empty());
+    let removed = UpkeepDuty { obsolete_slots: vec!["quorate_b".to_owned()], ..upkeep_duty(&[]) };
+    assert!(a.db.maintain(&removed).await.unwrap().problems.is_empty());
     assert!(a.session().slots().await.unwrap().is_empty());
     for n in 0..4 {
         let sql = format!("INSERT INTO public.t VALUES ({n}); SELECT pg_switch_wal()");
