@@ -146,6 +146,17 @@ async fn run(record: &mut Record<'_>, steps: &[nemesis::Step], disks: &[Option<H
     }
 }
 
+/// The faults that `QUORATE_CHAOS_FAULTS` names, or all of them.
+fn selected_faults() -> Vec<Fault> {
+    let names = std::env::var("QUORATE_CHAOS_FAULTS").unwrap_or_default();
+    let parse = |name: &str| {
+        let found = Fault::ALL.iter().copied().find(|fault| format!("{fault:?}") == name);
+        found.unwrap_or_else(|| panic!("FAULTS: unknown fault {name}; choose of {:?}", Fault::ALL))
+    };
+    let selected: Vec<Fault> = names.split_whitespace().map(parse).collect();
+    if selected.is_empty() { Fault::ALL.to_vec() } else { selected }
+}
+
 #[test]
 fn it_survives_and_heals() {
     let number = |name: &str| std::env::var(name).ok().and_then(|v| v.parse::<u64>().ok());
@@ -201,7 +212,7 @@ fn it_survives_and_heals() {
             Fault::ProcessorsBusy | Fault::DiskBusy => dir.is_some(),
             _ => true,
         };
-        let faults: Vec<Fault> = Fault::ALL.iter().copied().filter(fits).collect();
+        let faults: Vec<Fault> = selected_faults().into_iter().filter(fits).collect();
         let mut steps = nemesis::plan(seed, length, nodes, &faults);
         // The first at once and the last at the end: both versions are there all the time.
         for node in (0..nodes).filter(|_| released.is_some()) {
