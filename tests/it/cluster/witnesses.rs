@@ -48,6 +48,28 @@ async fn a_failover_waits_when_acknowledged_wal_is_unreadable() {
     primary.start();
     cluster.healed().await;
     assert_eq!(count_rows(&cluster).await, "50");
+
+    eprintln!("-- a running standby fetches a damaged record again");
+    let damaged = cluster.standbys().await[0];
+    let standby = cluster.superuser(damaged.index).await;
+    standby.must("SELECT pg_wal_replay_pause()").await;
+    until("replay is paused", HEAL, || async {
+        (standby.must("SELECT pg_get_wal_replay_pause_state()").await == "paused").then_some(())
+    })
+    .await;
+    let conn = cluster.superuser(cluster.primary().await.index).await;
+    conn.must("INSERT INTO t VALUES (repeat('SECOND-DAMAGED-RECORD', 3))").await;
+    until("the standby has the record", HEAL, || async {
+        damage_wal(damaged, "SECOND-DAMAGED-RECORD").then_some(())
+    })
+    .await;
+    standby.must("SELECT pg_wal_replay_resume()").await;
+    until("the standby has replayed it", HEAL, || async {
+        let standby = Conn::open(&crate::support::superuser(damaged)).await.ok()?;
+        let rows = standby.rows("SELECT 1 FROM t").await.ok()?;
+        (rows.len() == 51).then_some(())
+    })
+    .await;
 }
 
 /// Starts PostgreSQL on a copied data directory, as somebody would for a test. The cluster kills it when it is dropped.
