@@ -124,6 +124,9 @@ impl PgDatabase {
         upkeep.settings = self.settings_report(&mut session, duty).await?;
         if status.in_recovery && standby_paused {
             upkeep.restart = self.starved_of_settings(&mut session).await?;
+        } else if status.in_recovery && !streams {
+            let memory = lock(&self.memory);
+            upkeep.restart = memory.life.following.as_ref().and_then(|f| f.restart_reason(awake()));
         }
         if status.in_recovery {
             self.follow_passwords().await?;

@@ -21,6 +21,9 @@ pub const ASK: Duration = Duration::from_millis(600);
 /// How long a standby looks for its primary without a pause.
 const EAGER_MAX: Duration = Duration::from_secs(10);
 
+/// How long replay may wait for WAL that the standby has flushed already, although its primary answers.
+const STUCK_MAX: Duration = Duration::from_secs(5);
+
 /// What the running standby follows, and how that goes.
 #[derive(Debug, Clone)]
 pub struct Following {
@@ -38,6 +41,8 @@ pub struct Following {
     asked: Option<Awake>,
     /// What it said.
     lacks: Option<String>,
+    /// Whether the primary, when last asked, had the WAL from a flush LSN that replay does not reach.
+    can_refetch: bool,
 }
 
 impl Following {
@@ -52,6 +57,7 @@ impl Following {
             seen_streaming: 0,
             asked: None,
             lacks: None,
+            can_refetch: false,
         }
     }
 
@@ -64,6 +70,7 @@ impl Following {
     fn note_replay(&mut self, replay: Lsn, now: Awake) {
         if replay != self.replay {
             self.replay = replay;
+            self.can_refetch = false;
             self.silent_since = now;
         }
     }
@@ -74,6 +81,7 @@ impl Following {
         if self.seen_streaming >= STREAMING_SEEN_MIN {
             self.silent_since = now;
             self.lacks = None;
+            self.can_refetch = false;
         }
     }
 
@@ -90,6 +98,16 @@ impl Following {
     /// Whether it was only just begun, so that the standby looks for its primary without a pause.
     pub fn is_eager(&self, now: Awake) -> bool {
         now.saturating_sub(self.begun) < EAGER_MAX
+    }
+
+    /// Why the standby needs a restart, if replay is stuck at a record that it has flushed and cannot read.
+    ///
+    /// PostgreSQL remembers the flush LSN for as long as it runs. It therefore rereads the damaged record at
+    /// once, and ends each new WAL receiver before that has overwritten it.
+    pub fn restart_reason(&self, now: Awake) -> Option<String> {
+        (self.can_refetch && now.saturating_sub(self.silent_since) >= STUCK_MAX).then(|| {
+            format!("its WAL is unreadable after {}, and has to be fetched again", self.replay)
+        })
     }
 
     /// Whether it was last seen to stream.
@@ -126,10 +144,13 @@ pub async fn lacks_wal(
         (awaits.then(|| following.whom_to_ask(now)).flatten(), following.lacks.clone())
     })?;
     let Some(address) = whom else { return known };
-    let lacks = ask_for_wal(asker, &address, flushed).await.ok().flatten();
+    let answer = ask_for_wal(asker, &address, flushed).await;
+    let can_refetch = flushed > replay && matches!(answer, Ok(None));
+    let lacks = answer.ok().flatten();
     asker.following(|following| {
         if following.address == address {
             following.lacks.clone_from(&lacks);
+            following.can_refetch = can_refetch;
         }
     });
     lacks
