@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::super::address::SQL_PORT;
 use super::super::cluster::Cluster;
-use super::witnesses::copy_directory;
+use super::witnesses::{copy_directory, revert_directory};
 
 /// Longer than a failover for blocked replication takes, unless its rate limit applies.
 const BLOCKED_FOR: Duration = Duration::from_secs(30);
@@ -33,8 +33,7 @@ pub(super) async fn revert_controller(cluster: &Cluster, choice: u64) -> Option<
     cluster.hactl(&["config", "set", &setting, "--yes"]).await;
     cluster.healed().await;
     node.kill_everything().await;
-    std::fs::remove_dir_all(&store).expect("the newer store");
-    std::fs::rename(&snapshot, &store).expect("the snapshot");
+    revert_directory(&snapshot, &store);
     node.start();
     cluster.healed().await;
     Some(())

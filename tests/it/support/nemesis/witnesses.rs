@@ -25,6 +25,13 @@ pub fn copy_directory(from: &Path, to: &Path) -> bool {
     Command::new("cp").arg("-a").args([from, to]).status().is_ok_and(|status| status.success())
 }
 
+/// Replaces `directory` with `snapshot`, which may be on another file system.
+pub(super) fn revert_directory(snapshot: &Path, directory: &Path) {
+    std::fs::remove_dir_all(directory).expect("the newer state");
+    assert!(copy_directory(snapshot, directory));
+    std::fs::remove_dir_all(snapshot).expect("the snapshot");
+}
+
 /// Changes one byte of the first `marker` in a stopped member's WAL. Returns whether there was one.
 pub fn damage_wal(node: &Node, marker: &str) -> bool {
     let entries = std::fs::read_dir(node.data_dir().join("pg_wal")).expect("pg_wal");
@@ -118,8 +125,7 @@ pub(super) async fn revert_member(cluster: &Cluster) -> Option<()> {
     tree.init.signal(libc::SIGKILL);
     receivers.iter().for_each(|receiver| receiver.signal(libc::SIGKILL));
     for (i, directory) in directories.iter().enumerate() {
-        std::fs::remove_dir_all(directory).expect("the newer state");
-        std::fs::rename(snapshot(i), directory).expect("the snapshot");
+        revert_directory(&snapshot(i), directory);
     }
     node.start();
     tokio::time::sleep(WITHOUT_PRIMARY).await;
