@@ -35,6 +35,9 @@ use crate::routing::isolation::{Contact, Report, SOCKET};
 const SLACK: Duration = Duration::from_millis(25);
 /// Interval between checks while a renewal is overdue, or a primary has no lease yet.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a new daemon checks at [`POLL_INTERVAL`]. It may take over a running primary, and cannot detect a cut
+/// before it has reached the standbys once.
+const STARTUP: Duration = Duration::from_secs(5);
 /// Longest interval between checks.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between probes of a streaming standby whose port has never answered.
@@ -163,7 +166,9 @@ impl Monitor {
     fn record(&mut self, address: String, is_reachable: bool, now: BootTime) {
         if is_reachable {
             self.unreachable.remove(&address);
-            self.ever_reached.insert(address);
+            if self.ever_reached.insert(address.clone()) {
+                info!(%address, "monitoring the connection to a standby's node");
+            }
         } else {
             self.unreachable.insert(address);
             self.next_baseline = now.plus(BASELINE_INTERVAL);
@@ -202,12 +207,14 @@ pub(super) fn start(config: &Config, agent: Option<Shown>) -> watch::Receiver<Pr
 async fn monitor(agent: Shown, published: watch::Sender<Primaries>) {
     let mut monitors: BTreeMap<ClusterName, Monitor> = BTreeMap::new();
     let mut has_probed = false;
+    let started = boot_now();
     loop {
         let (members, agreed, now) = ((agent.own)(), agent.told.get(), boot_now());
         let primaries: Vec<_> = members.iter().filter_map(|m| Primary::of(m, &agreed)).collect();
         let (mut statuses, mut probes) = (Primaries::new(), Vec::new());
         let awaits_lease = primaries.is_empty() && (agent.leads)();
-        let mut pause = if awaits_lease { POLL_INTERVAL } else { IDLE_INTERVAL };
+        let is_starting = now.since(started) < STARTUP;
+        let mut pause = if awaits_lease || is_starting { POLL_INTERVAL } else { IDLE_INTERVAL };
         for primary in &primaries {
             let monitor = monitors.entry(primary.cluster.clone()).or_default();
             let status = monitor.status(primary, now);

@@ -34,12 +34,19 @@ fn a_cut_off_primary_answers_no_client_of_its_proxy() {
         eprintln!("-- the daemon restarts, and the session stays with the proxy of the old one");
         old.terminate_daemon().await;
         assert_eq!(early.must("SELECT count(*) FROM grants").await, "0");
+        let logged = old.daemon_log().len();
         old.start();
         until("the node says that it is primary", SOON, || async {
             primary_check(old).await.filter(|code| code == "200")
         })
         .await;
         cluster.healed().await;
+        // A port that has never answered may be behind a firewall, so its silence proves nothing.
+        until("the new daemon has reached both standbys", HEAL, || async {
+            let log = old.daemon_log();
+            (log[logged..].matches("monitoring the connection").count() == 2).then_some(())
+        })
+        .await;
         let mut clients = join_all([RW, POOL, AUTO].map(|by| enter(port(old, by)))).await;
         clients.push(early);
         for client in &clients {
