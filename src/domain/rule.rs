@@ -174,7 +174,7 @@ rules! {
     "switchover.target-room" => Refused "make room on its disks, or name another standby";
     "switchover.target-ready" =>
         Refused "fix the error (`hactl doctor` has a hint), or name another standby";
-"switchover.target-sessions" => Refused "mend what its alarm says, or name another standby";
+"switchover.target-sessions" => Refused "fix the cause of its alarm, or name another standby";
     "switchover.target-version" =>
         Refused "install the newer version there, or name another standby";
     "switchover.target-sealed" =>

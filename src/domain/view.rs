@@ -145,7 +145,7 @@ pub struct Snapshot {
     pub access: Arc<Access>,
 }
 
-/// What a leader knows of a member. It never makes a member count or lead.
+/// The Raft leader's view of a member. It never makes a member count or lead.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Presence {
     /// How far it has replayed or flushed, as last reported.

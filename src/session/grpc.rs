@@ -16,7 +16,7 @@ use pb::agent_client::AgentClient;
 
 /// About one attempt to renew, in which a lost packet is sent once more.
 const UNACKNOWLEDGED_MAX: Duration = Duration::from_millis(400);
-/// The same limit for renewals whose late reply is still useful.
+/// The corresponding limit for renewals, whose late replies are still useful.
 const SLOW_UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(4);
 /// Renewals with a shorter timeout gain nothing from that limit.
 const SLOW_TIMEOUT_MIN: Duration = Duration::from_secs(1);

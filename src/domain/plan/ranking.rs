@@ -23,7 +23,7 @@ pub const CATCH_UP_START_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a catch-up that makes progress delays the next attempt with its source.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What speaks against promoting a member, from least to most.
+/// Reasons not to promote a member, from least to most serious.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Handicap {
     None,

@@ -3,7 +3,7 @@
 //! PostgreSQL accepts any name with a dot as a parameter of an extension, so these would otherwise be stored and have no
 //! effect.
 
-/// What to use instead, if `name` is an option of Patroni.
+/// Returns the replacement if `name` is a Patroni option.
 pub fn patroni_equivalent(name: &str) -> Option<String> {
     if let Some(parameter) = name.strip_prefix("postgresql.parameters.") {
         return Some(format!("set {parameter} without the prefix"));
