@@ -295,6 +295,32 @@ async fn a_switchover_waits_for_a_standby_that_is_reconnecting() {
 }
 
 #[tokio::test]
+async fn a_switchover_waits_for_a_standby_whose_agent_restarted() {
+    use quorate::domain::observation::Condition;
+    let served = Served::new(Fake::leader()).await;
+    let mut api = api(&served).await;
+    let swap_condition_of_b = |condition: &mut Condition| {
+        served.fake.learn(|view| {
+            let clusters = Arc::make_mut(&mut view.clusters);
+            let seen = &mut clusters.get_mut(&main_cluster()).unwrap().observations;
+            let report = Arc::make_mut(&mut seen.members.get_mut(&member("b")).unwrap().report);
+            std::mem::swap(&mut report.condition, condition);
+        });
+    };
+    primary_sees_b_streaming(&served.fake, true);
+    let mut condition = Condition::Unknown;
+    swap_condition_of_b(&mut condition);
+    let report = async {
+        while *served.fake.barriers.lock().unwrap() == 0 {
+            tokio::task::yield_now().await;
+        }
+        swap_condition_of_b(&mut condition);
+    };
+    let (answer, ()) = within(async { tokio::join!(api.switchover(to("b")), report) }).await;
+    assert_eq!(answer.unwrap().into_inner().target, "b");
+}
+
+#[tokio::test]
 async fn a_switchover_is_refused_if_the_standby_does_not_reconnect() {
     let served = Served::new(Fake::leader()).await;
     primary_sees_b_streaming(&served.fake, false);

@@ -255,13 +255,16 @@ impl Cluster {
     }
 
     /// Waits until there is one open primary and every other member streams from it, proven and
-    /// counted. Returns the status that says so.
+    /// counted, according to reports that arrived after the last signal or daemon start. Returns the
+    /// status that says so.
     pub async fn healed(&self) -> Status {
         let begun = Instant::now();
         let mut why = String::from("nobody answers");
         loop {
+            let undisturbed = super::disturbance::elapsed();
             if let Some(status) = self.status().await {
-                match status.unhealthy(self.members) {
+                let stale = || status.report_older_than(undisturbed);
+                match status.unhealthy(self.members).or_else(stale) {
                     None => return status,
                     Some(now) => why = now,
                 }

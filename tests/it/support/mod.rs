@@ -16,6 +16,7 @@ mod client;
 mod cluster;
 pub mod config;
 mod disk;
+mod disturbance;
 mod isolation;
 mod journal;
 mod line;

@@ -224,6 +224,7 @@ impl Node {
         let err = log.try_clone().expect("a descriptor");
         command.stdout(log).stderr(err);
         *child = Some(command.spawn().unwrap_or_else(|e| panic!("{}: {e}", hanode_bin())));
+        super::disturbance::record();
     }
 
     /// The daemon; it has to run.

@@ -67,6 +67,7 @@ impl Proc {
         if self.state().is_some() {
             // SAFETY: integers only.
             unsafe { libc::kill(self.pid, signal) };
+            super::disturbance::record();
         }
     }
 

@@ -1,5 +1,7 @@
 //! `hactl status -o json`, as far as tests ask for it.
 
+use std::time::Duration;
+
 use serde_json::Value;
 
 /// One answer.
@@ -23,6 +25,8 @@ pub struct MemberStatus {
     pub replicatefrom: Option<String>,
     /// `reporting`, `silent`, ...
     pub reachability: String,
+    /// Age of its last report, if the leader has one.
+    pub report_age: Option<Duration>,
     /// What is wrong with it.
     pub problems: Vec<String>,
 }
@@ -95,6 +99,12 @@ impl Status {
         members.unwrap_or_default().iter().filter_map(text).collect()
     }
 
+    /// Names a member whose last report is older than `age`.
+    pub fn report_older_than(&self, age: Duration) -> Option<String> {
+        let stale = self.members().into_iter().find(|m| m.report_age.is_none_or(|is| is >= age))?;
+        Some(format!("{} has not reported in the last {age:?}", stale.name))
+    }
+
     /// What stands against calling a cluster of `count` members healthy: one open primary, all
     /// others streaming, proven and counted, and nothing under way.
     pub fn unhealthy(&self, count: usize) -> Option<String> {
@@ -150,6 +160,7 @@ fn member(value: &Value) -> MemberStatus {
         },
         replicatefrom: text(&value["tags"]["replicatefrom"]),
         reachability: or_empty(&value["reachability"]),
+        report_age: value["report_age_ms"].as_u64().map(Duration::from_millis),
         problems: problems.iter().filter_map(text).collect(),
     }
 }
