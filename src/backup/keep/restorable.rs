@@ -1,6 +1,8 @@
 //! The WAL ranges and backups of a cluster that a restore can use.
 
 mod catalog;
+#[cfg(test)]
+mod expiry_test;
 mod timeline;
 
 use std::collections::BTreeSet;
