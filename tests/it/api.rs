@@ -260,6 +260,15 @@ async fn a_dry_run_changes_nothing() {
     assert_eq!(served.fake.cluster(), before);
 }
 
+/// Waits until a request that did not wait for better reports would have been refused.
+async fn checks_have_begun(fake: &Fake) {
+    // The read barrier comes directly before the checks.
+    while *fake.barriers.lock().unwrap() == 0 {
+        tokio::task::yield_now().await;
+    }
+    tokio::time::sleep(Duration::from_millis(100)).await;
+}
+
 /// Sets whether the primary's report lists `b` as streaming. Either way, `b` streamed just now.
 fn primary_sees_b_streaming(fake: &Fake, streaming: bool) {
     use quorate::domain::observation::Condition;
@@ -284,10 +293,7 @@ async fn a_switchover_waits_for_a_standby_that_is_reconnecting() {
     let mut api = api(&served).await;
     primary_sees_b_streaming(&served.fake, false);
     let reconnect = async {
-        // The read barrier comes directly before the checks.
-        while *served.fake.barriers.lock().unwrap() == 0 {
-            tokio::task::yield_now().await;
-        }
+        checks_have_begun(&served.fake).await;
         primary_sees_b_streaming(&served.fake, true);
     };
     let (answer, ()) = within(async { tokio::join!(api.switchover(to("b")), reconnect) }).await;
@@ -311,9 +317,7 @@ async fn a_switchover_waits_for_a_standby_whose_agent_restarted() {
     let mut condition = Condition::Unknown;
     swap_condition_of_b(&mut condition);
     let report = async {
-        while *served.fake.barriers.lock().unwrap() == 0 {
-            tokio::task::yield_now().await;
-        }
+        checks_have_begun(&served.fake).await;
         swap_condition_of_b(&mut condition);
     };
     let (answer, ()) = within(async { tokio::join!(api.switchover(to("b")), report) }).await;
@@ -339,9 +343,7 @@ async fn a_new_leader_waits_for_a_renewal_before_it_accepts_a_failover() {
     };
     set_lease_age(None);
     let renew = async {
-        while *served.fake.barriers.lock().unwrap() == 0 {
-            tokio::task::yield_now().await;
-        }
+        checks_have_begun(&served.fake).await;
         set_lease_age(Some(Duration::ZERO));
     };
     let request = v1::FailoverRequest { cluster: "main".into(), ..Default::default() };
