@@ -11,10 +11,10 @@ use super::operation::primary_of;
 /// How long after it last streamed a running standby is assumed to be reconnecting.
 pub const RECONNECT_GRACE: Duration = Duration::from_secs(5);
 
-/// Whether a running standby streamed a moment ago and does not now.
+/// Whether a standby streamed a moment ago, is not known to stream now, and has not reported a failure.
 ///
-/// The primary ends every walsender when the synchronous standbys change, so this is routine shortly
-/// after a failover or switchover. A request should wait for it instead of being refused.
+/// This is routine: the primary terminates every walsender when the synchronous standbys change, and an
+/// agent that restarts reports nothing for a moment. A request should wait instead of being refused.
 pub fn standby_is_reconnecting(
     state: &ClusterState,
     observed: &Observations,
@@ -28,6 +28,8 @@ pub fn standby_is_reconnecting(
             own.streaming.is_none()
                 || !primary.standbys.get(member).is_some_and(|seen| seen.streaming)
         }
+        // Its PostgreSQL is still connected, so only the agent's report is missing.
+        None | Some(Condition::Unknown) => primary.standbys.contains_key(member),
         _ => false,
     })
 }
