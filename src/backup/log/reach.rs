@@ -10,7 +10,7 @@ use quorate_domain::types::{Lsn, Timeline, WallMillis};
 use quorate_postgres::history::History;
 
 pub use self::fork::usable_ancestry;
-pub(crate) use self::fork::{Search, first_time, time_before};
+pub(crate) use self::fork::{Search, first_time, last_time_before};
 pub(crate) use self::record::segment_bytes;
 use super::gather::read;
 use super::piece::{LOG, Piece, folder};

@@ -1,8 +1,9 @@
 //! Removes what is needed no more: the order in which it is asked, marked and removed.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_domain::types::WallMillis;
+use quorate_domain::types::{Lsn, WallMillis};
 
 use super::holds::{Hold, Holds};
 use super::{Backup, Lineage, Needed, Rules, due, needed};
@@ -129,7 +130,11 @@ pub async fn tidy(
                 names.push(object.name);
             }
         });
-        unneeded.extend(found.await?.into_iter().flatten());
+        let mut expired: BTreeSet<String> = found.await?.into_iter().flatten().collect();
+        if let Some(last) = end_marker(&expired, &backups, &needed) {
+            expired.remove(&last.name());
+        }
+        unneeded.extend(expired);
     }
     unneeded.extend(old.iter().cloned());
     unneeded.extend(holds.obsolete(|id| backups.iter().any(|backup| backup.id == id)));
@@ -153,6 +158,24 @@ pub async fn tidy(
         due.remove.into_iter().partition(|name| old.contains(name));
     sites.remove_in_order(&first, &rest).await?;
     Ok(Tidied { marks: due.marks, removed: first.len() + rest.len() })
+}
+
+/// The last WAL object of a timeline, if it is among the `expired` ones of that timeline and has to
+/// stay. Without it an abandoned timeline would seem to end at its fork, as after a failover, and a
+/// target on it would restore another state. It stays while a kept backup is on that timeline or an
+/// earlier one, or ends at a lower LSN.
+fn end_marker(
+    expired: &BTreeSet<String>,
+    backups: &[Backup],
+    needed: &Needed,
+) -> Option<log::Piece> {
+    let pieces = expired.iter().filter_map(|name| log::Piece::parse(name));
+    let last = pieces.max_by_key(|piece| (piece.to, Reverse(piece.from)))?;
+    let is_last = !needed.has(last.timeline, &(last.to..Lsn(u64::MAX)));
+    let mut kept = backups.iter().filter(|backup| needed.backups.contains_key(&backup.id));
+    let is_after_backup =
+        kept.any(|backup| backup.start.0 <= last.timeline || backup.stop.1 < last.to);
+    (is_last && is_after_backup).then_some(last)
 }
 
 /// Packs that no backup needs. Those after the newest backup belong to one that is under way, or goes on later.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_domain::calendar;
-use quorate_domain::types::{Timeline, WallMillis};
+use quorate_domain::types::{Lsn, Timeline, WallMillis};
 
 use super::timeline::{Skip, TimelineInfo, split};
 use crate::base::{self, Backups, Summary};
@@ -108,6 +108,36 @@ pub enum Unreachable {
         /// The abandoned one.
         timeline: Timeline,
     },
+    /// The time is on an abandoned timeline that cannot be restored that far.
+    #[error(
+        "{target} cannot be reached: timeline {followed} skips that time, and the WAL or the base backup that \
+         the abandoned timeline needs for it has expired or is missing. Timeline {followed} restores {ranges}. \
+         For the ranges that --timeline can restore, run `hactl backup timelines`"
+    )]
+    ExpiredTime {
+        /// The target.
+        target: String,
+        /// The timeline that the restore would follow.
+        followed: Timeline,
+        /// The ranges of that timeline.
+        ranges: String,
+    },
+    /// The LSN also existed on an abandoned timeline that cannot be restored that far.
+    #[error(
+        "{target} exists on timeline {followed} and existed on abandoned timeline {timeline}, where the WAL or \
+         the base backup for it has expired or is missing. Timeline {timeline} restores {ranges}. To restore \
+         that LSN of timeline {followed}, add --timeline {followed}"
+    )]
+    ExpiredLsn {
+        /// The target.
+        target: String,
+        /// The newest timeline.
+        followed: Timeline,
+        /// The abandoned one.
+        timeline: Timeline,
+        /// The ranges of the abandoned one.
+        ranges: String,
+    },
     /// No range contains the target.
     #[error("{refusal}{}", damage.iter().map(|why| format!(". {why}")).collect::<String>())]
     Outside {
@@ -195,7 +225,8 @@ impl Catalog {
                 reach.from.0 = reach.from.0.next_multiple_of(known.segment_bytes.unwrap_or(1));
             }
             if !reaches.is_empty() {
-                let info = TimelineInfo::read((sites, seal), history, reaches, &timelines).await?;
+                let info =
+                    TimelineInfo::read((sites, seal), history, reaches, &timelines, &all).await?;
                 timelines.insert(timeline, info);
             }
         }
@@ -346,6 +377,16 @@ impl Catalog {
         {
             return Err(Unreachable::Ambiguous { target: target.describe(), followed, timeline });
         }
+        if let (Target::Lsn(lsn), None) = (target, self.requested)
+            && let Some(timeline) = self.abandoned_timeline_at(*lsn, followed)
+        {
+            let is_restorable = self.reaches(&self.timelines[&timeline], target);
+            let (target, ranges) = (target.describe(), text(&self.ranges_of(timeline)));
+            return Err(match is_restorable {
+                true => Unreachable::Ambiguous { target, followed, timeline },
+                false => Unreachable::ExpiredLsn { target, followed, timeline, ranges },
+            });
+        }
         let (backup, window) = (choice.backup.clone(), choice.window);
         let mut plan =
             RestorePlan { backup, reach: reach.clone(), window, incomplete: false, notes: vec![] };
@@ -355,6 +396,17 @@ impl Catalog {
 
     fn is_skipped(&self, reach: &Reach, target: &Target) -> bool {
         matches!(target, Target::Time(at) if self.skips(reach).iter().any(|s| s.period.contains(at)))
+    }
+
+    /// An abandoned timeline that had other WAL at `lsn` than `followed`, whether or not it is left.
+    fn abandoned_timeline_at(&self, lsn: Lsn, followed: Timeline) -> Option<Timeline> {
+        let own = &self.timelines[&followed].history;
+        self.timelines.iter().rev().find_map(|(&timeline, info)| {
+            let start = info.history.start();
+            let shared = own.common(timeline, start).max(start);
+            let had_lsn = shared < lsn && lsn <= info.reaches[0].to;
+            (had_lsn && self.is_abandoned(timeline)).then_some(timeline)
+        })
     }
 
     /// The timeline other than `followed` that a time or a position belongs to.
@@ -368,8 +420,9 @@ impl Catalog {
                         && !info.skipped.as_ref().is_some_and(|period| period.contains(at))
                 });
                 match own.reaches.iter().any(|reach| self.is_skipped(reach, target)) {
-                    // The cluster was on it at that time, even if its WAL ends a little earlier.
-                    true => begun.next(),
+                    // The cluster was on the last one that had begun. If the first WAL of a timeline
+                    // has expired, only its ranges tell whether it had.
+                    true => begun.find(|info| info.began.is_some() || self.reaches(info, target)),
                     false => begun.find(|info| self.reaches(info, target)),
                 }
             }
@@ -399,11 +452,16 @@ impl Catalog {
         let target_text = target.describe();
         let is_choice_of_backup = among.len() < self.backups.readable.len()
             && self.reaches(&self.timelines[&followed], target);
-        if let Some(timeline) =
-            self.other_timeline(target, followed).filter(|_| !is_choice_of_backup)
-        {
+        let other = self.other_timeline(target, followed).filter(|timeline| {
+            !is_choice_of_backup && self.reaches(&self.timelines[timeline], target)
+        });
+        if let Some(timeline) = other {
             let ranges = text(&self.ranges_of(timeline));
             return Unreachable::OtherTimeline { target: target_text, followed, timeline, ranges };
+        }
+        if self.timelines[&followed].reaches.iter().any(|reach| self.is_skipped(reach, target)) {
+            let ranges = text(&self.ranges_of(followed));
+            return Unreachable::ExpiredTime { target: target_text, followed, ranges };
         }
         let refusal = match refusal {
             Some(nothing @ restore::Refusal::Nothing { .. }) => nothing,

@@ -3,8 +3,11 @@
 //! After a point-in-time recovery the new timeline continues from an earlier position. The time
 //! between that position and the recovery belongs to other, abandoned timelines. PostgreSQL would
 //! accept a target in that period and silently stop at the fork.
+//!
+//! If the abandoned WAL has expired, the period is taken to begin just after the last commit before
+//! the fork. Retention keeps the last WAL object of a timeline, which shows that it continued.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use quorate_domain::types::{Lsn, Timeline, WallMillis};
@@ -30,12 +33,14 @@ pub struct TimelineInfo {
 }
 
 impl TimelineInfo {
-    /// Finds the times of the fork. `earlier` holds all timelines with lower numbers.
+    /// Finds the times of the fork. `earlier` holds the timelines with lower numbers that have WAL,
+    /// and `all` also those of which only the history file is left.
     pub(super) async fn read(
         (sites, seal): (&Sites, &Seal),
         history: History,
         reaches: Vec<Reach>,
         earlier: &BTreeMap<Timeline, Self>,
+        all: &BTreeSet<Timeline>,
     ) -> Result<Self, Error> {
         let (timeline, fork) = (history.timeline, history.start());
         let mut info =
@@ -44,21 +49,27 @@ impl TimelineInfo {
         if let Search::Found(at) = log::first_time(sites, seal, (timeline, fork)).await? {
             info.began = Some(at);
         }
-        let on_parent = match log::first_time(sites, seal, (parent, fork)).await? {
-            Search::Found(at) => Some(at),
-            Search::Absent => None,
-            // The parent went on, but when is unknown: assume the earliest possible time.
-            Search::Unknown => {
-                let before = log::time_before(sites, seal, (parent, fork)).await?;
-                Some(before.unwrap_or_default().into())
-            }
-        };
-        info.abandons_parent = on_parent.is_some();
+        let on_parent = log::first_time(sites, seal, (parent, fork)).await?;
+        info.abandons_parent = on_parent != Search::Absent;
         let spans_fork = |reach: &&Reach| reach.from <= fork && reach.timeline() == timeline;
         let Some(reach) = info.reaches.iter().find(spans_fork) else { return Ok(info) };
         let end = info.began.unwrap_or_else(|| reach.until.into());
-        let between = earlier.range(parent..).filter(|(other, _)| **other != parent);
-        let start = between.filter_map(|(_, other)| other.began).chain(on_parent).min();
+        // When each timeline between the parent and this one was promoted.
+        let between: Vec<Option<WallMicros>> = all
+            .iter()
+            .filter(|other| parent < **other && **other < timeline)
+            .map(|other| earlier.get(other).and_then(|other| other.began))
+            .collect();
+        let first_abandoned = match on_parent {
+            Search::Found(at) => Some(at),
+            Search::Absent if !between.contains(&None) => None,
+            // The cluster continued elsewhere, but when is unknown: assume the earliest possible time.
+            Search::Absent | Search::Unknown => {
+                let last = log::last_time_before(sites, seal, (parent, timeline), fork).await?;
+                Some(WallMicros(last.map_or(0, |at| at.0.saturating_add(1))))
+            }
+        };
+        let start = between.into_iter().flatten().chain(first_abandoned).min();
         info.skipped = start.map(|start| start..end).filter(|period| !period.is_empty());
         Ok(info)
     }

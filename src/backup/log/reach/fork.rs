@@ -1,5 +1,7 @@
 //! Timeline switches as the WAL itself records them: their times, and lost history files.
 
+use std::sync::atomic::{AtomicU64, Ordering};
+
 use quorate_domain::types::{Lsn, Timeline, WallMillis};
 use quorate_postgres::history::{Entry, History};
 
@@ -58,10 +60,24 @@ async fn search<T>(
             at = Lsn(at.0 + page.len() as u64);
         }
         if is_damaged || chunk.is_empty() || chunk.len() % PAGE_BYTES != 0 {
-            let continues = is_damaged || listed.iter().any(|piece| piece.to > at.max(from));
+            let continues = is_damaged
+                || listed.iter().any(|piece| piece.to > at.max(from))
+                || has_later_folder(sites, timeline, at).await?;
             return Ok(if continues { Search::Unknown } else { Search::Absent });
         }
     }
+}
+
+/// Whether a timeline has WAL in a folder after that of `lsn`.
+async fn has_later_folder(sites: &Sites, timeline: Timeline, lsn: Lsn) -> Result<bool, Error> {
+    let (prefix, own) = (format!("{LOG}/{:08X}", timeline.0), folder(timeline, lsn));
+    for name in sites.folders(&prefix).await? {
+        let other = format!("{prefix}/{name}");
+        if other > own && !pieces(sites, &other).await?.is_empty() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// The time of the first commit or promotion at or after a position of a timeline.
@@ -77,8 +93,59 @@ pub(crate) async fn first_time(
     search(sites, seal, from, time).await
 }
 
+/// A time up to which all commits are before a fork: that of the last commit found before it.
+///
+/// Both timelines are searched, since the child's first segment repeats the end of the parent.
+/// Upload times are the last resort, because archiving may have lagged behind the commits.
+pub(crate) async fn last_time_before(
+    sites: &Sites,
+    seal: &Seal,
+    (parent, child): (Timeline, Timeline),
+    fork: Lsn,
+) -> Result<Option<WallMicros>, Error> {
+    const SLICES_MAX: usize = 4;
+    let mut end = fork;
+    for _ in 0..SLICES_MAX {
+        let slice = below(Lsn(end.0.saturating_sub(1)), SLICE_BYTES);
+        let on_parent = last_commit(sites, seal, parent, (slice, end)).await?;
+        let on_child = last_commit(sites, seal, child, (slice, end)).await?;
+        if let Some(at) = on_parent.max(on_child) {
+            return Ok(Some(at));
+        }
+        end = slice;
+    }
+    Ok(upload_time_before(sites, seal, (parent, fork)).await?.map(WallMicros::from))
+}
+
+/// The latest commit time in a part of one slice, up to the first gap or damaged object in it.
+async fn last_commit(
+    sites: &Sites,
+    seal: &Seal,
+    timeline: Timeline,
+    (from, to): (Lsn, Lsn),
+) -> Result<Option<WallMicros>, Error> {
+    let listed = pieces(sites, &folder(timeline, from)).await?;
+    let overlapping = listed.iter().filter(|piece| from < piece.to && piece.from < to);
+    let Some(first) = overlapping.map(|piece| piece.from.max(from)).min() else { return Ok(None) };
+    let start = Lsn(first.0.next_multiple_of(PAGE_BYTES as u64));
+    // A `Cell` would keep the future from being `Send`.
+    let latest = AtomicU64::new(0);
+    let record = |lsn: Lsn, event: Event| {
+        if lsn >= to {
+            return Some(());
+        }
+        if let Event::Commit(at) = event {
+            latest.fetch_max(at.0, Ordering::Relaxed);
+        }
+        None
+    };
+    search(sites, seal, (timeline, start), record).await?;
+    let latest = latest.load(Ordering::Relaxed);
+    Ok((latest > 0).then_some(WallMicros(latest)))
+}
+
 /// When the last readable object that ends at or before a position was uploaded.
-pub(crate) async fn time_before(
+async fn upload_time_before(
     sites: &Sites,
     seal: &Seal,
     (timeline, lsn): (Timeline, Lsn),
