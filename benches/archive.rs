@@ -11,19 +11,16 @@
 // Real processes take real time.
 #![allow(clippy::disallowed_methods)]
 
-mod common;
-
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
 use clap::{Parser, ValueEnum};
-
-use common::figures::{Series, Table};
-use common::load::{self, Load};
-use common::support::{Cluster, HEAL, Mode, Options, Proc, restored, until};
-use common::{ms, pgbench, rest, runtime, tell};
+use quorate_bench::figures::{Series, Table};
+use quorate_bench::load::{self, Load};
+use quorate_bench::{ms, pgbench, rest, runtime, tell};
+use quorate_harness::{Cluster, HEAL, Mode, Options, Proc, restored, until};
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum Case {
@@ -67,7 +64,7 @@ impl Bench {
             ..Options::default()
         };
         let cluster = Cluster::start("archive", &options).await;
-        common::prepare(&cluster).await;
+        quorate_bench::prepare(&cluster).await;
         Self { cluster, dir }
     }
 

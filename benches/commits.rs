@@ -30,18 +30,15 @@
 // Real processes take real time.
 #![allow(clippy::disallowed_methods)]
 
-mod common;
-
 use std::time::{Duration, Instant};
 
 use clap::{Parser, ValueEnum};
+use quorate_bench::figures::{Series, Table, write_json};
+use quorate_bench::pair::{Pair, Side};
+use quorate_bench::pgbench::{self, Measured};
+use quorate_bench::{machine, rest, runtime, tell};
+use quorate_harness::{Conn, Proc};
 use serde_json::{Value, json};
-
-use common::figures::{Series, Table, write_json};
-use common::pair::{Pair, Side};
-use common::pgbench::{self, Measured};
-use common::support::{Conn, Proc};
-use common::{machine, rest, runtime, tell};
 
 /// The product's share of the commits by hand that is aimed at.
 const SHARE: f64 = 0.98;
@@ -283,7 +280,7 @@ fn managers(pair: &Pair, side: Side) -> Vec<Proc> {
     if side == Side::Hand {
         return Vec::new();
     }
-    let of_node = |n: &common::support::Node| {
+    let of_node = |n: &quorate_harness::Node| {
         let tree = n.tree();
         [n.daemon(), tree.guard, tree.init]
     };

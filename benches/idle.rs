@@ -9,17 +9,14 @@
 // Real processes take real time.
 #![allow(clippy::disallowed_methods)]
 
-mod common;
-
 use std::fs;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
+use quorate_bench::figures::{Table, verdict, write_json};
+use quorate_bench::{machine, rest, runtime, tell};
+use quorate_harness::{Cluster, Node, Options, Proc};
 use serde_json::{Value, json};
-
-use common::figures::{Table, verdict, write_json};
-use common::support::{Cluster, Node, Options, Proc};
-use common::{machine, rest, runtime, tell};
 
 /// Targets: MB a node, percent of a core on the leader and on a follower.
 const MEMORY_MB: f64 = 30.0;

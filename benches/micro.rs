@@ -10,22 +10,15 @@
 // It measures real time, and talks over real sockets.
 #![allow(clippy::disallowed_methods)]
 
-mod common;
-#[path = "common/domain.rs"]
-mod domain;
-#[path = "common/group.rs"]
-mod group;
-
 use std::time::{Duration, Instant};
 
 use clap::Parser;
+use quorate_bench::calls::{LATENCY, brief, latency_row, show};
+use quorate_bench::figures::{Series, Table, write_json};
+use quorate_bench::{isolated, machine, runtime, since_ms, tell};
+use quorate_client::Client;
+use quorate_harness::{Cluster, Options};
 use serde_json::{Value, json};
-
-use common::calls::{LATENCY, brief, latency_row, show};
-use common::figures::{Series, Table, write_json};
-use common::support::{Cluster, Options};
-use common::{isolated, machine, runtime, since_ms, tell};
-use quorate::client::Client;
 
 /// Measures the parts by themselves.
 #[derive(Debug, Parser)]
@@ -52,7 +45,7 @@ fn main() {
     };
     if wanted("domain") {
         tell("domain");
-        add("domain", Ok(domain::measure()));
+        add("domain", Ok(quorate_bench::domain::measure()));
     }
     if wanted("raft") {
         tell("raft: three nodes in this process");
@@ -72,7 +65,7 @@ fn raft(calls: usize, encrypted: bool) -> Value {
     let way = if encrypted { "encrypted" } else { "in clear text" };
     let title =
         format!("Raft: three nodes in one process, gRPC on loopback {way}, RocksDB, synced");
-    show(&title, &group::measure(calls, encrypted))
+    show(&title, &quorate_bench::group::measure(calls, encrypted))
 }
 
 /// A status through the leader-following client: with a read barrier and without.

@@ -10,20 +10,17 @@
 // Real processes take real time.
 #![allow(clippy::disallowed_methods)]
 
-mod common;
-
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
+use quorate_bench::figures::{Series, Table, seconds, verdict, write_json};
+use quorate_bench::floor::Floor;
+use quorate_bench::load::{self, Load};
+use quorate_bench::probe::{self, Probe};
+use quorate_bench::{isolated, machine, ms, rest, runtime, tell};
+use quorate_harness::{Cluster, HEAL, Options, PrivateNetwork, SOON, Status};
 use serde_json::json;
-
-use common::figures::{Series, Table, seconds, verdict, write_json};
-use common::floor::Floor;
-use common::load::{self, Load};
-use common::probe::{self, Probe};
-use common::support::{Cluster, HEAL, Options, PrivateNetwork, SOON, Status};
-use common::{isolated, machine, ms, rest, runtime, tell};
 
 /// Measures write outages.
 #[derive(Debug, Clone, Parser)]
@@ -216,7 +213,7 @@ async fn product(
     sender: &mpsc::Sender<Outcome>,
 ) {
     let Subject::Product { leader_here } = case.subject else { return };
-    common::prepare(&cluster).await;
+    quorate_bench::prepare(&cluster).await;
     let load = match case.load {
         true => Some(Load::start(&cluster.endpoints()).await),
         false => None,
@@ -251,7 +248,7 @@ async fn product(
             healed.primary().unwrap_or_default(),
             healed.epoch(),
             ms(gap.from.saturating_duration_since(begun)),
-            seconds(common::since_ms(begun) - ms(CALM)),
+            seconds(quorate_bench::since_ms(begun) - ms(CALM)),
         ));
         outcome.outages_ms.0.push(length);
         outcome.other_gaps += gap.others;

@@ -21,19 +21,16 @@
 // Real processes take real time.
 #![allow(clippy::disallowed_methods)]
 
-mod common;
-
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
+use quorate_bench::figures::{Series, Table, seconds, write_json};
+use quorate_bench::floor::streaming_sql;
+use quorate_bench::pair::{Pair, Side};
+use quorate_bench::{isolated, machine, pgbench, rest, runtime, since_ms, tell};
+use quorate_harness::{Cluster, Conn, HEAL, Node, Proc, until};
 use serde_json::json;
-
-use common::figures::{Series, Table, seconds, write_json};
-use common::floor::streaming_sql;
-use common::pair::{Pair, Side};
-use common::support::{Cluster, Conn, HEAL, Node, Proc, until};
-use common::{isolated, machine, pgbench, rest, runtime, since_ms, tell};
 
 /// Measures how long a member takes to come back.
 #[derive(Debug, Clone, Parser)]
@@ -231,7 +228,7 @@ async fn diverge(cluster: &Cluster) -> &Node {
 }
 
 /// What happens while a member is away: the same on both sides.
-async fn away(primary: &common::support::Endpoint, conn: &Conn, arguments: &Arguments) {
+async fn away(primary: &quorate_harness::Endpoint, conn: &Conn, arguments: &Arguments) {
     pgbench::work(primary, CLIENTS, arguments.transactions / CLIENTS).await;
     conn.must("CHECKPOINT").await;
     nix::unistd::sync();

@@ -11,19 +11,16 @@
 // Real processes take real time.
 #![allow(clippy::disallowed_methods)]
 
-mod common;
-
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use clap::Parser;
-
-use common::support::{
+use quorate_bench::{ms, rest, runtime, tell};
+use quorate_harness::{
     APP_PASSWORD, APP_USER, Cluster, Endpoint, Mode, Options, Outcome, Writer, put,
 };
-use common::{ms, rest, runtime, tell};
 
 /// Counts what clients notice of switchovers.
 #[derive(Debug, Clone, Parser)]
@@ -82,7 +79,7 @@ fn peers(cluster: &Cluster) -> Vec<Peer> {
         return Vec::new();
     };
     let [(_, front), (_, pool)] = PEERS;
-    let server = |node: &common::support::Node| {
+    let server = |node: &quorate_harness::Node| {
         let sql = node.sql();
         format!(" server {} {}:{} check port 8008\n", node.name, sql.host, sql.port)
     };

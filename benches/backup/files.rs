@@ -13,13 +13,6 @@
 // Real processes take real time.
 #![allow(clippy::disallowed_methods)]
 
-#[path = "../tests/real/server.rs"]
-#[allow(dead_code, reason = "tests need more of it")]
-mod server;
-#[path = "../tests/stores/server.rs"]
-#[allow(dead_code, reason = "tests need more of it")]
-mod store;
-
 use std::collections::BTreeMap;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
@@ -28,7 +21,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use quorate_backup::{Place, Seal, Sites, base, restore};
-use server::{Postgres, directory, run, text};
+use quorate_servers::archived_postgres::{Postgres, directory, run, text};
 
 const THREADS: usize = 2;
 
@@ -160,7 +153,7 @@ impl Bench {
                 backup: backups.readable.last().expect("a backup").id.clone(),
                 tablespaces: BTreeMap::new(),
                 wal: None,
-                owner: server::user(),
+                owner: quorate_servers::archived_postgres::user(),
                 recovery: None,
                 threads: THREADS,
                 ..restore::Job::default()
@@ -210,7 +203,7 @@ impl Bench {
 
     /// barman-cloud writes to no directory, so both write to a store of the tests, in the memory of this process.
     fn round_in_store(&mut self) {
-        let store = store::Server::start("");
+        let store = quorate_servers::mock_s3::Server::start("");
         let endpoint = format!("http://{}", store.address);
         let size = || store.state().objects.values().map(|object| object.len() as u64).sum();
         let place = Place {
@@ -295,7 +288,7 @@ impl Bench {
 }
 
 fn as_postgres(mut command: Command) {
-    if let Some((user, group)) = server::user() {
+    if let Some((user, group)) = quorate_servers::archived_postgres::user() {
         use std::os::unix::process::CommandExt as _;
         command.uid(user).gid(group);
     }

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use serde_json::{Value, json};
 
-use super::figures::{Series, Table};
+use crate::figures::{Series, Table};
 
 /// Callers at once, where there is more than one. They make more calls, so that it takes a while.
 const CALLERS: usize = 64;

@@ -4,26 +4,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hint::black_box;
 use std::time::{Duration, Instant};
 
-use quorate::domain::command::{Basis, Change, Grant};
-use quorate::domain::desired::desired;
-use quorate::domain::fixture_test::{self, SYSTEM};
-use quorate::domain::invariants;
-use quorate::domain::lease::LeaderLedger;
-use quorate::domain::lineage::Lineage;
-use quorate::domain::observation::{
+use quorate_domain::command::{Basis, Change, Grant};
+use quorate_domain::desired::desired;
+use quorate_domain::fixture::{self, SYSTEM};
+use quorate_domain::lease::LeaderLedger;
+use quorate_domain::lineage::Lineage;
+use quorate_domain::observation::{
     Condition, Confirmed, Observations, PrimaryView, Progress, Report, Sealed, Sequence,
     StandbyProgress, StandbyView,
 };
-use quorate::domain::plan::plan;
-use quorate::domain::state::ClusterSpec;
-use quorate::domain::sync::SyncConfig;
-use quorate::domain::types::{
-    BootTime, ClusterName, Epoch, GuardId, Lsn, MemberName, NodeName, WallMillis,
-};
-use quorate::domain::{Command, ControlState, Position, Reply, apply};
+use quorate_domain::plan::plan;
+use quorate_domain::state::ClusterSpec;
+use quorate_domain::sync::SyncConfig;
+use quorate_domain::{Command, ControlState, Position, Reply, apply, invariants};
+use quorate_types::{BootTime, ClusterName, Epoch, GuardId, Lsn, MemberName, NodeName, WallMillis};
 use serde_json::{Value, json};
 
-use crate::common::figures::Table;
+use crate::figures::Table;
 
 const TERM: u64 = 1;
 const WALL: WallMillis = WallMillis(1_700_000_000_000);
@@ -155,7 +152,7 @@ fn report(name: &str, condition: Condition) -> Report {
     Report {
         guard: Some(guard(name)),
         sequence: Sequence { run: 1, number: 1 },
-        ..fixture_test::report(name, condition)
+        ..fixture::report(name, condition)
     }
 }
 
@@ -194,7 +191,7 @@ fn observations(syncs: &[SyncConfig], now: BootTime) -> Observations {
 /// Time of one round in microseconds: the median of many, each timed by itself.
 fn time_us(mut round: impl FnMut()) -> f64 {
     let begun = Instant::now();
-    let mut rounds = crate::common::figures::Series::default();
+    let mut rounds = crate::figures::Series::default();
     while begun.elapsed() < BUDGET || rounds.count() < 10 {
         let start = Instant::now();
         round();

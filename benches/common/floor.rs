@@ -9,17 +9,16 @@ use std::os::unix::fs::chown;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, User};
+use quorate_harness::reaper::Reaper;
+use quorate_harness::{Conn, Endpoint, HEAL, SOON, until};
 use tokio_postgres::Config;
 
-use super::reaper::Reaper;
-use super::settings::Settings;
-use super::support::{Conn, Endpoint, HEAL, SOON, until};
-use super::{PREPARE, machine, open_directory, owner, since_ms};
+use crate::settings::Settings;
+use crate::{PREPARE, machine, open_directory, owner, since_ms};
 
 mod returns;
 

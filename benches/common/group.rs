@@ -5,19 +5,19 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::pending;
-use quorate::clock::BootClock;
-use quorate::domain::command::Change;
-use quorate::domain::types::{ClusterName, MemberName, WallMillis};
-use quorate::domain::{Command, Reply};
-use quorate::net::{self, DialOptions, Identity, Keys, Seed};
-use quorate::raft::grpc::{self, GrpcTransport};
-use quorate::raft::kv_rocks::KvRocks;
-use quorate::raft::runtime::BootRuntime;
-use quorate::raft::{AsyncRuntime, Handle, Options, Peer};
+use quorate_domain::command::Change;
+use quorate_domain::{Command, Reply};
+use quorate_host::boot_runtime::BootRuntime;
+use quorate_host::clock::BootClock;
+use quorate_net::{DialOptions, Identity, Keys, Seed};
+use quorate_node::rpc::raft::{self, GrpcTransport};
+use quorate_raft::{AsyncRuntime, Handle, Options, Peer};
+use quorate_store::kv_rocks::KvRocks;
+use quorate_types::{ClusterName, MemberName, WallMillis};
 use tonic::service::Routes;
 
-use crate::common::calls::{self, Calls};
-use crate::common::since_ms;
+use crate::calls::{self, Calls};
+use crate::since_ms;
 
 type Rt = BootRuntime;
 
@@ -48,7 +48,7 @@ async fn start(dirs: &[tempfile::TempDir], encrypted: bool) -> Vec<Handle<Rt>> {
     }
     let (mut listeners, mut members) = (Vec::new(), BTreeMap::new());
     for id in 1..=dirs.len() as u64 {
-        let listener = net::bind("127.0.0.1:0").await.expect("a port");
+        let listener = quorate_net::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.address.to_string();
         members.insert(id, Peer { name: format!("node-{id}"), address });
         listeners.push((id, listener));
@@ -59,10 +59,10 @@ async fn start(dirs: &[tempfile::TempDir], encrypted: bool) -> Vec<Handle<Rt>> {
         let transport = GrpcTransport::new(identity.clone(), DialOptions::default());
         let engine = Arc::new(KvRocks::open(dir.path()).expect("a store"));
         let clock = Arc::new(BootClock);
-        let node = quorate::raft::open::<Rt, _>(options, engine, transport, clock).await;
+        let node = quorate_raft::open::<Rt, _>(options, engine, transport, clock).await;
         let node = node.expect("a node");
-        let services = Routes::new(grpc::server(node.service()));
-        drop(Rt::spawn(net::serve(listener, services, identity.clone(), pending())));
+        let services = Routes::new(raft::server(node.service()));
+        drop(Rt::spawn(quorate_net::serve(listener, services, identity.clone(), pending())));
         starting.push(Rt::spawn(node.start()));
     }
     let mut nodes = Vec::new();

@@ -3,32 +3,26 @@
 //! Owns how an outage is measured and how results are shown. The clusters come from the support of
 //! the tests, which knows the product only as an operator does.
 
-// Each benchmark uses a part of it.
-#![allow(dead_code, unused_imports)]
-
 pub mod calls;
+pub mod domain;
 pub mod figures;
 pub mod floor;
+pub mod group;
 pub mod load;
 pub mod machine;
+pub mod outcome;
 pub mod pair;
 pub mod pgbench;
+pub mod plot;
 pub mod probe;
 pub mod settings;
-#[path = "../../tests/it/support/mod.rs"]
-pub mod support;
-
-// The support keeps its own to itself.
-#[allow(clippy::duplicate_mod)]
-#[path = "../../tests/it/support/reaper.rs"]
-pub mod reaper;
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use nix::unistd::User;
-use support::Cluster;
+use quorate_harness::Cluster;
 
 /// Name of the user of probe and load.
 pub const USER: &str = "bench";

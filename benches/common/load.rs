@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use super::support::{Conn, Endpoint};
-use super::{PASSWORD, USER, machine};
+use quorate_harness::{Conn, Endpoint};
+
+use crate::{PASSWORD, USER, machine};
 
 /// Clients of the load.
 pub const CLIENTS: u32 = 8;

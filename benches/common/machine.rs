@@ -6,11 +6,11 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use quorate_harness::{hactl_bin, hanode_bin};
 use serde_json::{Value, json};
 
-use super::figures::Series;
-use super::since_ms;
-use super::support::{hactl_bin, hanode_bin};
+use crate::figures::Series;
+use crate::since_ms;
 
 /// Directory of PostgreSQL's programs: `PGBIN` where it is set, else the newest of Debian's, else
 /// what `pg_config` says.

@@ -2,9 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use crate::figures::Series;
 use serde::{Deserialize, Serialize};
-
-use super::Series;
 
 /// A row that a server acknowledged.
 #[derive(Debug, Clone, Copy)]

@@ -1,9 +1,10 @@
 //! A managed cluster and the same PostgreSQL by hand, side by side, to be measured in turns.
 
-use super::floor::Floor;
-use super::pgbench;
-use super::settings::Settings;
-use super::support::{Cluster, Conn, Endpoint, HEAL, Options, until};
+use quorate_harness::{Cluster, Conn, Endpoint, HEAL, Options, until};
+
+use crate::floor::Floor;
+use crate::pgbench;
+use crate::settings::Settings;
 
 /// Who is measured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,7 +32,7 @@ impl Pair {
         let cluster = vec!["crash_failovers_max = 1000".to_owned()];
         let options = Options { cluster, prepared: false, ..Options::default() };
         let cluster = Cluster::start(name, &options).await;
-        super::prepare(&cluster).await;
+        crate::prepare(&cluster).await;
         let primary = cluster.primary().await;
         let conn = cluster.superuser(primary.index).await;
         let settings = Settings::of(&conn).await;

@@ -3,9 +3,10 @@
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use super::figures::Series;
-use super::load;
-use super::support::Endpoint;
+use quorate_harness::Endpoint;
+
+use crate::figures::Series;
+use crate::load;
 
 /// What a run measured.
 #[derive(Debug, Clone, Copy)]

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use super::outcome::{Outcome, Summary, rows_lost, seconds, summary};
+use crate::outcome::{Outcome, Summary, rows_lost, seconds, summary};
 
 const WIDTH: f64 = 960.0;
 const MARGIN: f64 = 16.0;

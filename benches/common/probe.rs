@@ -9,11 +9,11 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use quorate_harness::{Conn, Endpoint, SOON, until_seen};
 use tokio_postgres::config::TargetSessionAttrs;
 use tokio_postgres::{AsyncMessage, Config, NoTls};
 
-use super::support::{Conn, Endpoint, SOON, until_seen};
-use super::{PASSWORD, USER};
+use crate::{PASSWORD, USER};
 
 /// A row is begun so often.
 pub const EVERY: Duration = Duration::from_millis(20);
@@ -88,9 +88,9 @@ impl Probe {
     }
 
     /// How long the acknowledged rows took, connection included, in milliseconds.
-    pub fn latencies(&self) -> super::figures::Series {
-        let took = |r: &Row| super::ms(r.ended - r.begun);
-        super::figures::Series(self.rows().iter().map(took).collect())
+    pub fn latencies(&self) -> crate::figures::Series {
+        let took = |r: &Row| crate::ms(r.ended - r.begun);
+        crate::figures::Series(self.rows().iter().map(took).collect())
     }
 
     /// Waits until rows that were begun after `since` are acknowledged at the usual pace.

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use super::support::Conn;
+use quorate_harness::Conn;
 
 /// What makes a server this one and no other, or says who is primary. These always differ, and none
 /// of them has a price.

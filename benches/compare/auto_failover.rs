@@ -2,7 +2,8 @@
 
 use std::process::Command;
 
-use crate::common::support::{SOON, until};
+use quorate_harness::{SOON, until};
+
 use crate::hosts::{Hosts, PORT, run, try_run};
 use crate::system::{PATIENCE, SERVERS, System, ask, settled, superuser};
 

@@ -3,13 +3,13 @@
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use quorate_bench::calls::{self, Calls};
+use quorate_bench::group::{self, BYTES};
+use quorate_bench::{runtime, since_ms};
+use quorate_harness::until;
 use serde_json::{Value, json};
 
-use crate::common::calls::{self, Calls};
-use crate::common::support::until;
-use crate::common::{runtime, since_ms};
 use crate::etcd::{self, Client, Member};
-use crate::group::{self, BYTES};
 
 /// How often one caller asks.
 const CALLS: usize = 2000;

@@ -14,10 +14,9 @@ use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, User};
-
-use crate::common::reaper::Reaper;
-use crate::common::support::{Endpoint, PrivateNetwork, Proc, put};
-use crate::common::{machine, open_directory, owner};
+use quorate_bench::{machine, open_directory, owner};
+use quorate_harness::reaper::Reaper;
+use quorate_harness::{Endpoint, PrivateNetwork, Proc, put};
 
 /// What PostgreSQL listens on where nobody says otherwise.
 pub const PORT: u16 = 5432;

@@ -7,12 +7,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use quorate_bench::outcome::Written;
+use quorate_bench::rest;
+use quorate_harness::Endpoint;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use crate::common::rest;
-use crate::common::support::Endpoint;
-use crate::outcome::Written;
 use crate::system::{ask, superuser};
 
 /// How long it waits for the next row.

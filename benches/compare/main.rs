@@ -9,17 +9,11 @@
 #![allow(clippy::disallowed_methods)]
 
 mod auto_failover;
-#[path = "../common/mod.rs"]
-mod common;
 mod control;
 mod etcd;
-#[path = "../common/group.rs"]
-mod group;
 mod hosts;
 mod inside;
-mod outcome;
 mod patroni;
-mod plot;
 mod quorate;
 mod repmgr;
 mod round;
@@ -33,13 +27,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use clap::builder::PossibleValuesParser;
 use clap::{Parser, ValueEnum};
+use quorate_bench::figures::{output_dir, write_json};
+use quorate_bench::outcome::Outcome;
+use quorate_bench::{isolated, machine, tell};
+use quorate_harness::{PrivateNetwork, hanode_bin};
 
 use auto_failover::AutoFailover;
-use common::figures::{Series, output_dir, write_json};
-use common::support::{PrivateNetwork, hanode_bin};
-use common::{isolated, machine, tell};
 use hosts::Hosts;
-use outcome::Outcome;
 use patroni::Patroni;
 use quorate::Quorate;
 use repmgr::Repmgr;
@@ -256,13 +250,13 @@ fn show(dir: &Path, file: &Path) {
         text.lines().filter_map(|l| serde_json::from_str(l).ok()).collect();
     let subjects = SUBJECTS.map(|s| (s.name, s.title));
     let faults: Vec<_> = Fault::value_variants().iter().map(|f| (f.name(), f.title())).collect();
-    let table = outcome::table(&outcomes, &subjects, &faults);
+    let table = quorate_bench::outcome::table(&outcomes, &subjects, &faults);
     println!("\n{table}");
     let mut versions: Vec<&str> = outcomes.iter().map(|o| o.versions.as_str()).collect();
     versions.sort_unstable();
     versions.dedup();
     machine::describe(&[("versions", versions.join("; "))]);
-    let picture = plot::svg(&outcomes, &subjects, &faults);
+    let picture = quorate_bench::plot::svg(&outcomes, &subjects, &faults);
     for (name, content) in [("compare.md", table), ("compare.svg", picture)] {
         fs::write(dir.join(name), content).expect("written");
         println!("{}", dir.join(name).display());

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use quorate_bench::{machine, rest};
+use quorate_harness::{SOON, SUPERUSER_PASSWORD, until};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::common::support::{SOON, SUPERUSER_PASSWORD, until};
-use crate::common::{machine, rest};
 use crate::etcd::{self, Client, Member};
 use crate::hosts::{Hosts, PORT, run};
 use crate::system::{SERVERS, System};

@@ -2,8 +2,9 @@
 
 use std::process::Command;
 
-use crate::common::support::config::{self, CLUSTER, Options};
-use crate::common::support::{Node, Status, hactl_bin, hanode_bin};
+use quorate_harness::config::{self, CLUSTER, Options};
+use quorate_harness::{Node, Status, hactl_bin, hanode_bin};
+
 use crate::hosts::{Hosts, run};
 use crate::system::{SERVERS, Server, System};
 

@@ -6,8 +6,9 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
-use crate::common::machine;
-use crate::common::support::{put, until};
+use quorate_bench::machine;
+use quorate_harness::{put, until};
+
 use crate::hosts::{Hosts, run};
 use crate::system::{PATIENCE, SERVERS, System, ask, primary, superuser};
 

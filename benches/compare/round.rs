@@ -3,12 +3,12 @@
 use std::time::{Duration, Instant};
 
 use clap::ValueEnum;
+use quorate_bench::outcome::{Outcome, seconds, two_writers};
+use quorate_bench::probe::{self, Probe};
+use quorate_bench::{PREPARE, ms, rest, tell};
+use quorate_harness::{Conn, SOON};
 
-use crate::common::probe::{self, Probe};
-use crate::common::support::{Conn, SOON};
-use crate::common::{PREPARE, ms, rest, tell};
 use crate::inside::Inside;
-use crate::outcome::{Outcome, seconds, two_writers};
 use crate::system::{PATIENCE, SERVERS, System, primary, settled};
 
 /// What happens to the host of the primary, in the order in which it does.

@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use quorate_harness::{Conn, Endpoint, SUPERUSER_PASSWORD, until};
 use tokio::time::timeout;
 use tokio_postgres::Config;
 
-use crate::common::support::{Conn, Endpoint, SUPERUSER_PASSWORD, until};
 use crate::hosts::{Hosts, PORT};
 
 /// How many hosts have a PostgreSQL.

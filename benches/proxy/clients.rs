@@ -12,10 +12,6 @@
 // Real processes take real time.
 #![allow(clippy::disallowed_methods)]
 
-#[path = "../tests/real/server.rs"]
-#[allow(dead_code, reason = "tests need more of it")]
-mod server;
-
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -26,7 +22,7 @@ use quorate_proxy::{
     Cluster, ClusterSettings, Consistency, Encryption, PoolSettings, PrimaryReads, Proxy, Routes,
     ServerEncryption, Settings, Standby, Trust,
 };
-use server::{PASSWORD, Postgres, USER};
+use quorate_servers::proxied_postgres::{PASSWORD, Postgres, USER};
 use tokio::sync::watch;
 
 /// One way to PostgreSQL.
@@ -38,7 +34,7 @@ struct Way {
 }
 
 fn free() -> SocketAddr {
-    ([127, 0, 0, 1], server::free_port()).into()
+    ([127, 0, 0, 1], quorate_servers::proxied_postgres::free_port()).into()
 }
 
 /// Processor time that a process has taken, with its `children` that run, in clock ticks of 10 ms.
@@ -162,7 +158,7 @@ fn pgpool(dir: &Path, to: u16) -> Option<(Peer, Way)> {
 fn pgbench(port: u16, arguments: &[&str]) -> String {
     let port = port.to_string();
     let to = ["-h", "127.0.0.1", "-p", &port, "-U", USER];
-    let mut command = Command::new(server::program("pgbench"));
+    let mut command = Command::new(quorate_servers::proxied_postgres::program("pgbench"));
     command.args(to).args(arguments).arg("postgres").env("PGPASSWORD", PASSWORD);
     let output = command.env("PGSSLMODE", "disable").output().expect("pgbench");
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -178,7 +174,7 @@ fn pgbench(port: u16, arguments: &[&str]) -> String {
 fn copy(port: u16) -> f64 {
     let port = port.to_string();
     let sql = "COPY (SELECT repeat('x', 1023) FROM generate_series(1, 1048576)) TO STDOUT";
-    let mut command = Command::new(server::program("psql"));
+    let mut command = Command::new(quorate_servers::proxied_postgres::program("psql"));
     command.args(["-h", "127.0.0.1", "-p", &port, "-U", USER, "-XAtqc", sql, "postgres"]);
     command.env("PGPASSWORD", PASSWORD).env("PGSSLMODE", "disable").stdout(Stdio::null());
     let begun = Instant::now();

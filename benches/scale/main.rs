@@ -10,12 +10,8 @@
 // It measures real time, and talks over real sockets.
 #![allow(clippy::disallowed_methods)]
 
-mod common;
-#[path = "scale/member.rs"]
 mod member;
-#[path = "scale/nodes.rs"]
 mod nodes;
-#[path = "scale/plane.rs"]
 mod plane;
 
 use std::sync::Arc;
@@ -23,11 +19,11 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
+use quorate_bench::figures::{Series, Table, write_json};
+use quorate_bench::{machine, ms, rest, runtime, tell};
+use quorate_harness::until_seen;
 use serde_json::{Value, json};
 
-use common::figures::{Series, Table, write_json};
-use common::support::until_seen;
-use common::{machine, ms, rest, runtime, tell};
 use nodes::World;
 use plane::Plane;
 

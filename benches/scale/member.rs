@@ -1,16 +1,15 @@
 //! A member without a PostgreSQL: it is at once what the agreed state asks for, and says so.
 
-use quorate::domain::ClusterState;
-use quorate::domain::desired::{Desired, FollowDuty, PrimaryDuty, desired};
-use quorate::domain::fixture_test;
-use quorate::domain::level::Level;
-use quorate::domain::lineage::Lineage;
-use quorate::domain::observation::{
+use quorate_agent_rpc::wire::Claim;
+use quorate_domain::desired::{Desired, FollowDuty, PrimaryDuty, desired};
+use quorate_domain::level::Level;
+use quorate_domain::lineage::Lineage;
+use quorate_domain::observation::{
     About, Condition, Confirmed, Data, PrimaryView, Progress, Report, Sealed, Sequence,
     StandbyProgress, StandbyView,
 };
-use quorate::domain::types::{ClusterName, Epoch, GuardId, Lsn, MemberName, SystemId};
-use quorate::session::wire::Claim;
+use quorate_domain::{ClusterState, fixture};
+use quorate_types::{ClusterName, Epoch, GuardId, Lsn, MemberName, SystemId};
 
 /// The members of each cluster.
 pub const NAMES: [&str; 3] = ["a", "b", "c"];
@@ -155,7 +154,7 @@ impl Member {
                 level: Level::KNOWN,
                 ..About::default()
             },
-            ..fixture_test::report(NAMES[0], condition)
+            ..fixture::report(NAMES[0], condition)
         }
     }
 

@@ -5,20 +5,20 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use quorate::domain::ClusterState;
-use quorate::domain::generation::Generation;
-use quorate::domain::state::{ClusterSpec, Stage};
-use quorate::domain::types::{MemberName, NodeName};
-use quorate::net::{DialOptions, Identity};
-use quorate::session::Client;
-use quorate::session::grpc::GrpcTransport;
-use quorate::session::wire::{PollRequest, RegisterRequest, RenewRequest, Renewal, ReportRequest};
+use quorate_agent_rpc::Client;
+use quorate_agent_rpc::wire::{PollRequest, RegisterRequest, RenewRequest, Renewal, ReportRequest};
+use quorate_bench::figures::Series;
+use quorate_bench::since_ms;
+use quorate_domain::ClusterState;
+use quorate_domain::generation::Generation;
+use quorate_domain::state::{ClusterSpec, Stage};
+use quorate_net::{DialOptions, Identity};
+use quorate_node::rpc::agent_client::GrpcTransport;
+use quorate_types::{MemberName, NodeName};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
-use super::member::{Member, NAMES, cluster_name, member_name};
-use crate::common::figures::Series;
-use crate::common::since_ms;
+use crate::member::{Member, NAMES, cluster_name, member_name};
 
 /// The times of `src/agent`, and of a configuration that says nothing of them.
 const POLL_WAIT: Duration = Duration::from_millis(500);

@@ -3,11 +3,10 @@
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use quorate::net::Identity;
+use quorate_bench::{machine, rest, since_ms, tell};
+use quorate_harness::{Cluster, Node, Options, SOON, hactl_bin, put, until};
+use quorate_net::Identity;
 use serde_json::Value;
-
-use crate::common::support::{Cluster, Node, Options, SOON, hactl_bin, put, until};
-use crate::common::{machine, rest, since_ms, tell};
 
 /// Three controllers.
 pub struct Plane(Cluster);

@@ -4,21 +4,21 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use quorate_domain::failsafe::Question;
+use quorate_domain::generation::Generation;
+use quorate_domain::lookout::Knock;
+use quorate_domain::mutant::{Mutant, without};
+use quorate_host::watch;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::crowd::Crowd;
-use super::forwarding;
-use super::wire::{
+use crate::crowd::Crowd;
+use crate::forwarding;
+use crate::wire::{
     CatalogueReply, CatalogueRequest, Controller, DrainReply, DrainRequest, Method, PollReply,
     PollRequest, PromiseReply, RegisterReply, RegisterRequest, RenewReply, RenewRequest,
     ReportReply, ReportRequest, SessionError, Transport, TransportError, decode, encode,
 };
-use crate::domain::failsafe::Question;
-use crate::domain::generation::Generation;
-use crate::domain::lookout::Knock;
-use crate::domain::mutant::{Mutant, without};
-use crate::watch;
 
 /// Maximum extension of a timeout for slow replies.
 const EXTENSION_MAX: Duration = Duration::from_secs(5);
@@ -361,10 +361,10 @@ impl<T: Transport> Client<T> {
 }
 
 /// A transport by which nobody is reached.
-#[cfg(test)]
-pub(crate) struct Nobody;
+#[cfg(any(test, feature = "fixture"))]
+pub struct Nobody;
 
-#[cfg(test)]
+#[cfg(any(test, feature = "fixture"))]
 impl Transport for Nobody {
     async fn call(
         &self,

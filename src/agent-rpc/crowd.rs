@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use crate::domain::plan::FRESH;
+use quorate_domain::plan::FRESH;
 
 /// How many clusters the control plane has; 0 where that is not known.
 #[derive(Debug, Clone, Copy, Default)]

@@ -8,7 +8,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use super::wire::{self, TransportError};
+use crate::wire::{self, TransportError};
 
 /// Maximum time that a follower waits for the leader.
 const TIMEOUT_MAX: Duration = Duration::from_secs(30);
@@ -54,8 +54,8 @@ pub fn unwrap_for(body: &[u8], leader: &str) -> Option<(Vec<u8>, Duration)> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::wire::PollRequest;
     use super::*;
+    use crate::wire::PollRequest;
 
     #[test]
     fn a_request_is_forwarded_once_and_only_to_an_unreachable_leader() {

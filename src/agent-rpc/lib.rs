@@ -12,8 +12,6 @@
 pub mod client;
 pub mod crowd;
 pub mod forwarding;
-#[cfg(not(quorate_sim))]
-pub mod grpc;
 pub mod pipeline;
 pub mod wire;
 

@@ -8,13 +8,13 @@ use std::pin::Pin;
 use std::task::Poll;
 use std::time::Duration;
 
+use quorate_domain::mutant::{Mutant, without};
+use quorate_types::BootTime;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::client::{Client, Failure};
-use super::wire::{Method, Transport};
-use crate::domain::mutant::{Mutant, without};
-use crate::domain::types::BootTime;
+use crate::client::{Client, Failure};
+use crate::wire::{Method, Transport};
 
 /// The outcome of one call.
 pub struct Completed<K, R> {

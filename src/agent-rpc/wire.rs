@@ -5,21 +5,20 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_domain::access::Access;
+use quorate_domain::catalogue::Catalogue;
+use quorate_domain::command::Rejection;
+use quorate_domain::failsafe::{Denial, Question};
+use quorate_domain::generation::Generation;
+use quorate_domain::level::Level;
+use quorate_domain::lookout::Knock;
+pub use quorate_domain::nodes::Controller;
+use quorate_domain::observation::Report;
+use quorate_domain::state::{ClusterSpec, ClusterState, Tags};
+use quorate_domain::view::Presence;
+use quorate_types::{ClusterName, Epoch, GuardId, MemberName, NodeName, SystemId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-
-use crate::domain::access::Access;
-use crate::domain::catalogue::Catalogue;
-use crate::domain::command::Rejection;
-use crate::domain::failsafe::{Denial, Question};
-use crate::domain::generation::Generation;
-use crate::domain::level::Level;
-use crate::domain::lookout::Knock;
-pub use crate::domain::nodes::Controller;
-use crate::domain::observation::Report;
-use crate::domain::state::{ClusterSpec, ClusterState, Tags};
-use crate::domain::types::{ClusterName, Epoch, GuardId, MemberName, NodeName, SystemId};
-use crate::domain::view::Presence;
 
 /// Longest message that is sent or read, in bytes.
 pub const MESSAGE_BYTES_MAX: usize = 8 * 1024 * 1024;

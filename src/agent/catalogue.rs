@@ -4,14 +4,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_agent_rpc::wire::CatalogueRequest;
+use quorate_agent_rpc::{Client, Transport};
+use quorate_host::clock::Clock;
+use quorate_host::runtime::Runtime;
 use tracing::debug;
 
-use super::driver::Database;
-use super::shared::Shared;
-use crate::clock::Clock;
-use crate::runtime::Runtime;
-use crate::session::wire::CatalogueRequest;
-use crate::session::{Client, Transport};
+use crate::driver::Database;
+use crate::shared::Shared;
 
 /// How long reading it may take, and sending it.
 const ATTEMPT: Duration = Duration::from_secs(10);

@@ -6,16 +6,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use quorate_agent_rpc::{Client, Transport};
+use quorate_domain::connectivity::BlockedReplication;
+use quorate_domain::lookout::Knock;
+use quorate_domain::reconcile::Process;
+use quorate_domain::state::ClusterState;
+use quorate_host::clock::Clock;
+use quorate_host::runtime::Runtime;
 
-use super::driver::{Database, Seen};
-use super::shared::Shared;
-use crate::clock::Clock;
-use crate::domain::connectivity::BlockedReplication;
-use crate::domain::lookout::Knock;
-use crate::domain::reconcile::Process;
-use crate::domain::state::ClusterState;
-use crate::runtime::Runtime;
-use crate::session::{Client, Transport};
+use crate::driver::{Database, Seen};
+use crate::shared::Shared;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Long enough for one retransmission of the first packet.

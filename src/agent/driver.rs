@@ -9,29 +9,29 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_domain::adoption::Adoptable;
+use quorate_domain::alarm::{Alarm, AlarmCode, NoticeCode};
+use quorate_domain::archive::Archived;
+use quorate_domain::backup::Coverage;
+use quorate_domain::catalogue::Catalogue;
+use quorate_domain::desired::{FollowDuty, Upstream};
+use quorate_domain::health::{Activity, Answer, Question, Vitals};
+use quorate_domain::level::Level;
+use quorate_domain::lineage::Lineage;
+use quorate_domain::observation::{ClientSlot, Data, Fencing, StandbyProgress};
+use quorate_domain::own::Server;
+use quorate_domain::place::{Part, Place};
+use quorate_domain::readiness::{Check, Verdict};
+use quorate_domain::record::MemberRecord;
+use quorate_domain::specification::SettingsReport;
+use quorate_domain::state::{ClusterSpec, ClusterState};
+use quorate_domain::sync::SyncConfig;
+use quorate_host::watch;
+use quorate_types::space::{Aside, Disks};
+use quorate_types::{BootTime, Epoch, GuardId, Lsn, MemberName, SystemId, Timeline};
 use serde::{Deserialize, Serialize};
 
-use super::hooks::{Hooks, NoHooks};
-use crate::domain::adoption::Adoptable;
-use crate::domain::alarm::{Alarm, AlarmCode, NoticeCode};
-use crate::domain::archive::Archived;
-use crate::domain::backup::Coverage;
-use crate::domain::catalogue::Catalogue;
-use crate::domain::desired::{FollowDuty, Upstream};
-use crate::domain::health::{Activity, Answer, Question, Vitals};
-use crate::domain::level::Level;
-use crate::domain::lineage::Lineage;
-use crate::domain::observation::{ClientSlot, Data, Fencing, StandbyProgress};
-use crate::domain::own::Server;
-use crate::domain::place::{Part, Place};
-use crate::domain::readiness::{Check, Verdict};
-use crate::domain::record::MemberRecord;
-use crate::domain::space::{Aside, Disks};
-use crate::domain::specification::SettingsReport;
-use crate::domain::state::{ClusterSpec, ClusterState};
-use crate::domain::sync::SyncConfig;
-use crate::domain::types::{BootTime, Epoch, GuardId, Lsn, MemberName, SystemId, Timeline};
-use crate::watch;
+use crate::hooks::{Hooks, NoHooks};
 
 /// Why the database did not do it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -11,22 +11,22 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use quorate_agent_rpc::wire::PromiseReply;
+use quorate_agent_rpc::{Client, Transport};
+use quorate_domain::alarm::{Alarm, AlarmCode, NoticeCode};
+use quorate_domain::failsafe::{Denial, Question, RETRY, due, judge, keepable};
+use quorate_domain::lease::{HolderLease, Timing};
+use quorate_domain::mutant::{Mutant, without};
+use quorate_domain::reconcile::Process;
+use quorate_domain::state::ClusterState;
+use quorate_host::clock::Clock;
+use quorate_host::runtime::{Boxed, Runtime};
+use quorate_types::{BootTime, Epoch, GuardId, Lsn, MemberName};
 use tracing::{debug, warn};
 
-use super::driver::{Database, Seen};
-use super::renew::arm;
-use super::shared::{Inner, Shared};
-use crate::clock::Clock;
-use crate::domain::alarm::{Alarm, AlarmCode, NoticeCode};
-use crate::domain::failsafe::{Denial, Question, RETRY, due, judge, keepable};
-use crate::domain::lease::{HolderLease, Timing};
-use crate::domain::mutant::{Mutant, without};
-use crate::domain::reconcile::Process;
-use crate::domain::state::ClusterState;
-use crate::domain::types::{BootTime, Epoch, GuardId, Lsn, MemberName};
-use crate::runtime::{Boxed, Runtime};
-use crate::session::wire::PromiseReply;
-use crate::session::{Client, Transport};
+use crate::driver::{Database, Seen};
+use crate::renew::arm;
+use crate::shared::{Inner, Shared};
 
 /// How often is looked whether there is a lease to keep.
 const IDLE: Duration = Duration::from_millis(500);

@@ -6,12 +6,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_host::clock::Clock;
+use quorate_host::runtime::Runtime;
 use tracing::error;
 
-use super::driver::Database;
-use super::shared::Shared;
-use crate::clock::Clock;
-use crate::runtime::Runtime;
+use crate::driver::Database;
+use crate::shared::Shared;
 
 /// How often is looked whether there is a lease. Less than any lease lasts.
 const NO_LEASE: Duration = Duration::from_millis(1000);

@@ -6,19 +6,19 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use quorate_domain::alarm::NoticeCode;
+use quorate_domain::candidate::crash_bound_exceeded;
+use quorate_domain::health::{Answer, HEALTH_ALARMS, Health, Limits, Question, Verdict};
+use quorate_domain::mutant::{Mutant, without};
+use quorate_domain::reconcile::Process;
+use quorate_domain::state::Member;
+use quorate_host::clock::Clock;
+use quorate_host::runtime::{self, Boxed, Runtime};
+use quorate_types::GuardId;
 use tracing::{error, info};
 
-use super::driver::Database;
-use super::shared::Shared;
-use crate::clock::Clock;
-use crate::domain::alarm::NoticeCode;
-use crate::domain::candidate::crash_bound_exceeded;
-use crate::domain::health::{Answer, HEALTH_ALARMS, Health, Limits, Question, Verdict};
-use crate::domain::mutant::{Mutant, without};
-use crate::domain::reconcile::Process;
-use crate::domain::state::Member;
-use crate::domain::types::GuardId;
-use crate::runtime::{self, Boxed, Runtime};
+use crate::driver::Database;
+use crate::shared::Shared;
 
 /// How often each question is asked.
 const ASK_EVERY: Duration = Duration::from_secs(2);

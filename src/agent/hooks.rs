@@ -9,15 +9,16 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::driver::Database;
-use super::shared::Shared;
-use crate::clock::Clock;
-use crate::domain::alarm::{Alarm, AlarmCode, NoticeCode};
-use crate::domain::lease::HolderLease;
-use crate::domain::plan::PROMOTION_DEADLINE;
-use crate::domain::reconcile::Process;
-use crate::domain::types::{BootTime, Epoch};
-use crate::runtime::{self, Boxed, Runtime};
+use quorate_domain::alarm::{Alarm, AlarmCode, NoticeCode};
+use quorate_domain::lease::HolderLease;
+use quorate_domain::plan::PROMOTION_DEADLINE;
+use quorate_domain::reconcile::Process;
+use quorate_host::clock::Clock;
+use quorate_host::runtime::{self, Boxed, Runtime};
+use quorate_types::{BootTime, Epoch};
+
+use crate::driver::Database;
+use crate::shared::Shared;
 
 /// How often the member's role is looked at.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
@@ -262,8 +263,9 @@ impl<D: Database, C: Clock> Shared<D, C> {
 
 #[cfg(test)]
 mod tests {
+    use quorate_domain::lease::Timing;
+
     use super::*;
-    use crate::domain::lease::Timing;
 
     const EPOCH: Epoch = Epoch(3);
 

@@ -22,8 +22,6 @@
 
 mod catalogue;
 mod connectivity;
-#[cfg(not(quorate_sim))]
-pub mod database;
 pub mod driver;
 mod failsafe;
 mod fence;
@@ -33,7 +31,6 @@ mod life;
 mod lookout;
 mod observe;
 mod poll;
-#[cfg(not(quorate_sim))]
 mod readiness;
 mod renew;
 mod report;
@@ -46,15 +43,16 @@ mod worker;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::clock::Clock;
-use crate::domain::alarm::Alarm;
-use crate::domain::own::Own;
-use crate::domain::state::{ClusterSpec, Tags};
-use crate::domain::types::{ClusterName, MemberName, NodeName};
-use crate::runtime::Runtime;
-use crate::session::{Client, Promises, Transport};
-pub use crate::view::Snapshot;
-use crate::watch;
+use quorate_agent_rpc::{Client, Promises, Transport};
+use quorate_domain::alarm::Alarm;
+use quorate_domain::own::Own;
+use quorate_domain::state::{ClusterSpec, Tags};
+pub use quorate_domain::view::Snapshot;
+use quorate_host::clock::Clock;
+use quorate_host::runtime::Runtime;
+use quorate_host::watch;
+use quorate_types::{ClusterName, MemberName, NodeName};
+
 use driver::Database;
 use poll::Known;
 use shared::Shared;
@@ -85,6 +83,8 @@ pub struct Member {
 /// How the agent works.
 #[derive(Debug, Clone)]
 pub struct Options {
+    /// Whether to run failover readiness checks. A simulated database has no binaries or collations to check.
+    pub checks_readiness: bool,
     /// This node.
     pub node: NodeName,
     /// How often a member is observed and reported without being asked to.
@@ -178,7 +178,7 @@ where
 {
     let Agent { options, members: all, known, clock } = agent;
     let mut workers = Vec::new();
-    let mut tasks: Vec<crate::runtime::Boxed<'static, ()>> = Vec::new();
+    let mut tasks: Vec<quorate_host::runtime::Boxed<'static, ()>> = Vec::new();
     let clusters = all.iter().map(|s| s.member.cluster.clone()).collect();
     tasks.push(Box::pin(poll::run::<RT, T>(client.clone(), clusters, known.clone())));
     tasks.push(Box::pin(poll::retry_unreachable::<RT, T>(client.clone())));
@@ -203,9 +203,9 @@ where
         tasks.push(Box::pin(observe::run::<RT, D, C>(shared.clone())));
         tasks.push(Box::pin(health::run::<RT, D, C>(shared.clone())));
         tasks.push(Box::pin(survey::run::<RT, D, C>(shared.clone())));
-        // The simulator has no binaries, collations or extensions.
-        #[cfg(not(quorate_sim))]
-        tasks.push(Box::pin(readiness::run::<RT, D, C>(shared.clone())));
+        if shared.options.checks_readiness {
+            tasks.push(Box::pin(readiness::run::<RT, D, C>(shared.clone())));
+        }
         tasks.push(Box::pin(upstream::run::<RT, D, C>(shared.clone(), known.clone())));
         if shared.has_hooks() {
             tasks.push(Box::pin(hooks::run::<RT, D, C>(shared.clone())));
@@ -215,14 +215,14 @@ where
     }
     // Each on its own, so that none waits for another's turn.
     let handles: Vec<_> = tasks.into_iter().map(RT::spawn).collect();
-    let watched = handles.into_iter().map(|handle| -> crate::runtime::Boxed<'static, ()> {
+    let watched = handles.into_iter().map(|handle| -> quorate_host::runtime::Boxed<'static, ()> {
         Box::pin(async {
             // They never end: a panic in one must end the process, not a member's care alone.
             drop(handle.await);
             tracing::error!("a task of the agent failed: the daemon ends, and is to be restarted");
         })
     });
-    let mut ends: Vec<crate::runtime::Boxed<'static, ()>> = watched.collect();
+    let mut ends: Vec<quorate_host::runtime::Boxed<'static, ()>> = watched.collect();
     ends.push(Box::pin(async {
         for worker in workers {
             if worker.await.is_err() {
@@ -230,5 +230,5 @@ where
             }
         }
     }));
-    crate::runtime::first_of(ends).await;
+    quorate_host::runtime::first_of(ends).await;
 }

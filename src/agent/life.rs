@@ -1,14 +1,17 @@
 //! What is known of a member for a time only: each part ends as a whole, with what it is about.
 
-use super::driver::Seen;
-use super::hooks::Role;
-use crate::domain::alarm::NoticeCode;
-use crate::domain::lease::HolderLease;
-use crate::domain::lineage::Lineage;
-use crate::domain::observation::{AbandonedCopy, ClientSlot, Fencing, Reloaded, Restored, Service};
-use crate::domain::place::Reached;
-use crate::domain::specification::SettingsReport;
-use crate::domain::types::{BootTime, Epoch, GuardId, Lsn};
+use quorate_domain::alarm::NoticeCode;
+use quorate_domain::lease::HolderLease;
+use quorate_domain::lineage::Lineage;
+use quorate_domain::observation::{
+    AbandonedCopy, ClientSlot, Fencing, Reloaded, Restored, Service,
+};
+use quorate_domain::place::Reached;
+use quorate_domain::specification::SettingsReport;
+use quorate_types::{BootTime, Epoch, GuardId, Lsn};
+
+use crate::driver::Seen;
+use crate::hooks::Role;
 
 /// Problems of a server that runs, by what they concern.
 pub(super) const OF_LIFE: &[&str] = &["handover", "lease", "maintenance", "settings"];

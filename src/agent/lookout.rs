@@ -6,15 +6,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::driver::Database;
-use super::shared::Shared;
-use crate::clock::Clock;
-use crate::domain::level::Level;
-use crate::domain::lookout::{ANSWER_MAX, EVERY, Knock};
-use crate::domain::reconcile::Process;
-use crate::domain::types::Epoch;
-use crate::runtime::Runtime;
-use crate::session::{Client, Transport};
+use quorate_agent_rpc::{Client, Transport};
+use quorate_domain::level::Level;
+use quorate_domain::lookout::{ANSWER_MAX, EVERY, Knock};
+use quorate_domain::reconcile::Process;
+use quorate_host::clock::Clock;
+use quorate_host::runtime::Runtime;
+use quorate_types::Epoch;
+
+use crate::driver::Database;
+use crate::shared::Shared;
 
 /// How often is looked whether the member follows a primary, where that is to be looked after.
 const IDLE: Duration = Duration::from_millis(500);

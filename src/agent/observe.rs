@@ -3,12 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::driver::{Database, Seen};
-use super::shared::{Inner, Shared};
-use crate::clock::Clock;
-use crate::domain::alarm::{Alarm, AlarmCode, NoticeCode};
-use crate::domain::reconcile::Process;
-use crate::runtime::{self, Runtime};
+use quorate_domain::alarm::{Alarm, AlarmCode, NoticeCode};
+use quorate_domain::reconcile::Process;
+use quorate_host::clock::Clock;
+use quorate_host::runtime::{self, Runtime};
+
+use crate::driver::{Database, Seen};
+use crate::shared::{Inner, Shared};
 
 /// How often a member that is on its way somewhere is asked.
 const FAST: Duration = Duration::from_millis(100);
@@ -127,7 +128,7 @@ fn settled<D: Database, C: Clock>(shared: &Shared<D, C>, seen: &Seen) -> bool {
     match (&inner.process, seen) {
         (Process::Sealed { position: Some(_), .. }, Seen::Standby { .. }) => true,
         (Process::Following { .. }, Seen::Standby { streaming, .. }) => {
-            let unproven = inner.record.data != crate::domain::record::DataMark::Intact;
+            let unproven = inner.record.data != quorate_domain::record::DataMark::Intact;
             streaming.is_some() && !unproven
         }
         (

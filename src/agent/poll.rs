@@ -3,15 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_agent_rpc::wire::{PollReply, PollRequest};
+use quorate_agent_rpc::{Client, Failure, SessionError, Transport};
+use quorate_domain::generation::Generation;
+pub use quorate_domain::view::Snapshot;
+use quorate_host::runtime::Runtime;
+use quorate_host::watch;
+use quorate_types::ClusterName;
 use tracing::{debug, warn};
-
-use crate::domain::generation::Generation;
-use crate::domain::types::ClusterName;
-use crate::runtime::Runtime;
-use crate::session::wire::{PollReply, PollRequest};
-use crate::session::{Client, Failure, SessionError, Transport};
-pub use crate::view::Snapshot;
-use crate::watch;
 
 /// How long an answer may wait for news.
 const WAIT: Duration = Duration::from_millis(500);

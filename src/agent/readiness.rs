@@ -7,17 +7,18 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::driver::{Database, Installation, Seen};
-use super::shared::Shared;
-use crate::clock::Clock;
-use crate::domain::alarm::{Alarm, AlarmCode};
-use crate::domain::health::HEALTH_ALARMS;
-use crate::domain::readiness::{Check, INSTALLATION, RECHECK_DELAY, Schedule, Verdict};
-use crate::domain::reconcile::Process;
-use crate::domain::state::ClusterState;
-use crate::domain::types::{BootTime, GuardId, MemberName};
-use crate::runtime::{self, Runtime};
-use crate::watch;
+use quorate_domain::alarm::{Alarm, AlarmCode};
+use quorate_domain::health::HEALTH_ALARMS;
+use quorate_domain::readiness::{Check, INSTALLATION, RECHECK_DELAY, Schedule, Verdict};
+use quorate_domain::reconcile::Process;
+use quorate_domain::state::ClusterState;
+use quorate_host::clock::Clock;
+use quorate_host::runtime::{self, Runtime};
+use quorate_host::watch;
+use quorate_types::{BootTime, GuardId, MemberName};
+
+use crate::driver::{Database, Installation, Seen};
+use crate::shared::Shared;
 
 const TICK: Duration = Duration::from_millis(500);
 const INSTALLATION_INTERVAL: Duration = Duration::from_secs(10);

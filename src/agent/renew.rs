@@ -6,19 +6,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_agent_rpc::pipeline::{Completed, Pipeline};
+use quorate_agent_rpc::wire::{Claim, RenewReply, RenewRequest, Renewal};
+use quorate_agent_rpc::{Client, Method, Transport};
+use quorate_domain::lease::{HolderLease, Timing};
+use quorate_domain::mutant::{Mutant, without};
+use quorate_host::clock::Clock;
+use quorate_host::runtime::{self, Boxed, Runtime};
+use quorate_types::{BootTime, GuardId, NodeName};
 use tracing::{debug, warn};
 
-use super::driver::Database;
-use super::poll::Known;
-use super::shared::Shared;
-use crate::clock::Clock;
-use crate::domain::lease::{HolderLease, Timing};
-use crate::domain::mutant::{Mutant, without};
-use crate::domain::types::{BootTime, GuardId, NodeName};
-use crate::runtime::{self, Boxed, Runtime};
-use crate::session::pipeline::{Completed, Pipeline};
-use crate::session::wire::{Claim, RenewReply, RenewRequest, Renewal};
-use crate::session::{Client, Method, Transport};
+use crate::driver::Database;
+use crate::poll::Known;
+use crate::shared::Shared;
 
 /// Time after which the next controller is asked as well. The first request stays open.
 const ATTEMPT: Duration = Duration::from_millis(400);

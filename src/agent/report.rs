@@ -3,15 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_agent_rpc::pipeline::{Completed, Pipeline};
+use quorate_agent_rpc::wire::{ReportReply, ReportRequest};
+use quorate_agent_rpc::{Client, Method, Transport};
+use quorate_host::clock::Clock;
+use quorate_host::runtime::{self, Runtime};
 use tracing::debug;
 
-use super::driver::Database;
-use super::shared::Shared;
-use crate::clock::Clock;
-use crate::runtime::{self, Runtime};
-use crate::session::pipeline::{Completed, Pipeline};
-use crate::session::wire::{ReportReply, ReportRequest};
-use crate::session::{Client, Method, Transport};
+use crate::driver::Database;
+use crate::shared::Shared;
 
 /// Time after which the next controller gets a newer report. The first request stays open.
 const ATTEMPT: Duration = Duration::from_millis(500);

@@ -4,32 +4,32 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use tokio::sync::Notify;
-
-use super::driver::{Database, Seen, Tree};
-use super::hooks::end_of;
-use super::life::{Life, OF_LIFE, Past, Symptoms};
-use super::poll::Known;
-use super::{Member, Options};
-use crate::clock::Clock;
-use crate::domain::alarm::{Alarm, AlarmCode, NOTICES_MAX, Notice, NoticeCode};
-use crate::domain::cascade;
-use crate::domain::connectivity::{BlockedReplication, Connectivity};
-use crate::domain::failsafe::Abstention;
-use crate::domain::generation::Generation;
-use crate::domain::lease::HolderLease;
-use crate::domain::level::Level;
-use crate::domain::lookout::Lookout;
-use crate::domain::observation::{
+use quorate_domain::alarm::{Alarm, AlarmCode, NOTICES_MAX, Notice, NoticeCode};
+use quorate_domain::cascade;
+use quorate_domain::connectivity::{BlockedReplication, Connectivity};
+use quorate_domain::failsafe::Abstention;
+use quorate_domain::generation::Generation;
+use quorate_domain::lease::HolderLease;
+use quorate_domain::level::Level;
+use quorate_domain::lookout::Lookout;
+use quorate_domain::observation::{
     About, Condition, Data, PrimaryView, Progress, Report, Restored, Sequence, Service, StandbyView,
 };
-use crate::domain::own::Own;
-use crate::domain::reconcile::{Local, Process};
-use crate::domain::record::{DataMark, MemberRecord};
-use crate::domain::space::{Aside, Disks};
-use crate::domain::state::{ClusterState, Phase};
-use crate::domain::types::{BootTime, Epoch, Lsn, MemberName};
-use crate::watch;
+use quorate_domain::own::Own;
+use quorate_domain::reconcile::{Local, Process};
+use quorate_domain::record::{DataMark, MemberRecord};
+use quorate_domain::state::{ClusterState, Phase};
+use quorate_host::clock::Clock;
+use quorate_host::watch;
+use quorate_types::space::{Aside, Disks};
+use quorate_types::{BootTime, Epoch, Lsn, MemberName};
+use tokio::sync::Notify;
+
+use crate::driver::{Database, Seen, Tree};
+use crate::hooks::end_of;
+use crate::life::{Life, OF_LIFE, Past, Symptoms};
+use crate::poll::Known;
+use crate::{Member, Options};
 
 /// One member, as its tasks see it.
 pub(super) struct Shared<D, C> {

@@ -37,12 +37,13 @@ use std::future::Future;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use crate::agent::driver::Error;
-use crate::clock::Clock;
-use crate::domain::lineage::Lineage;
-use crate::domain::sync::SyncConfig;
-use crate::domain::types::{BootTime, Epoch, GuardId, Lsn, MemberName, Timeline};
-use crate::postgres::shown::{PrimaryStatus, StandbyStatus, Walsender};
+use quorate_domain::lineage::Lineage;
+use quorate_domain::sync::SyncConfig;
+use quorate_host::clock::Clock;
+use quorate_types::shown::{PrimaryStatus, StandbyStatus, Walsender};
+use quorate_types::{BootTime, Epoch, GuardId, Lsn, MemberName, Timeline};
+
+use crate::driver::Error;
 pub use ready::{Readying, Sight};
 pub use settings::InForce;
 pub use walsenders::{NAMES_CHANGED, Walsenders};

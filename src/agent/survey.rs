@@ -7,13 +7,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::driver::{Database, Survey};
-use super::shared::Shared;
-use crate::clock::Clock;
-use crate::domain::alarm::{Alarm, AlarmCode};
-use crate::domain::space::{Disks, Level, Space};
-use crate::domain::state::Phase;
-use crate::runtime::{self, Runtime};
+use quorate_domain::alarm::{Alarm, AlarmCode};
+use quorate_domain::state::Phase;
+use quorate_host::clock::Clock;
+use quorate_host::runtime::{self, Runtime};
+use quorate_types::space::{Disks, Level, Space};
+
+use crate::driver::{Database, Survey};
+use crate::shared::Shared;
 
 /// How often is looked where there is room, and where there is little.
 const EVERY: Duration = Duration::from_secs(5);

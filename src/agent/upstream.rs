@@ -6,18 +6,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_domain::alarm::{Alarm, AlarmCode};
+use quorate_domain::desired::{Desired, FollowDuty, Upstream, desired_on};
+use quorate_domain::reconcile::Process;
+use quorate_domain::state::ClusterSpec;
+use quorate_host::clock::Clock;
+use quorate_host::runtime::Runtime;
+use quorate_types::{BootTime, Timeline};
 use tracing::{debug, info, warn};
 
-use super::driver::{Database, Seen};
-use super::poll::Known;
-use super::shared::Shared;
-use crate::clock::Clock;
-use crate::domain::alarm::{Alarm, AlarmCode};
-use crate::domain::desired::{Desired, FollowDuty, Upstream, desired_on};
-use crate::domain::reconcile::Process;
-use crate::domain::state::ClusterSpec;
-use crate::domain::types::{BootTime, Timeline};
-use crate::runtime::Runtime;
+use crate::driver::{Database, Seen};
+use crate::poll::Known;
+use crate::shared::Shared;
 
 /// How often it is looked whether the member streams.
 const LOOK: Duration = Duration::from_millis(500);

@@ -6,10 +6,8 @@ mod catch_up;
 mod copy_failures;
 mod course;
 mod disk_space;
-#[cfg(all(test, not(quorate_sim)))]
-mod fixture_test;
-#[cfg(all(test, not(quorate_sim)))]
-mod forget_test;
+#[cfg(test)]
+mod fixture;
 mod generation;
 mod hooks;
 mod interrupt;
@@ -34,25 +32,25 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_agent_rpc::{Client, Transport};
+use quorate_domain::alarm::NoticeCode;
+use quorate_domain::desired::{Desired, desired_on};
+use quorate_domain::generation::Generation;
+use quorate_domain::observation::Data;
+use quorate_domain::readiness::{AUTOMATIC_RESTART, PROMOTION_FAILED};
+use quorate_domain::reconcile::{Action, EndReason, Process, reconcile};
+use quorate_domain::record::MemberRecord;
+use quorate_domain::state::{ClusterState, Phase, Stage};
+use quorate_host::clock::Clock;
+use quorate_host::runtime::{self, Runtime};
+use quorate_host::watch;
+use quorate_types::{BootTime, Epoch, GuardId, Lsn, MemberName, NodeName, SystemId};
 use tracing::{debug, error, info, warn};
 
-use super::Member;
-use super::driver::{Database, Error, RunRole, RunState, StartMode, Tree};
-use super::poll::{Known, Snapshot};
-use super::shared::Shared;
-use crate::clock::Clock;
-use crate::domain::alarm::NoticeCode;
-use crate::domain::desired::{Desired, desired_on};
-use crate::domain::generation::Generation;
-use crate::domain::observation::Data;
-use crate::domain::readiness::{AUTOMATIC_RESTART, PROMOTION_FAILED};
-use crate::domain::reconcile::{Action, EndReason, Process, reconcile};
-use crate::domain::record::MemberRecord;
-use crate::domain::state::{ClusterState, Phase, Stage};
-use crate::domain::types::{BootTime, Epoch, GuardId, Lsn, MemberName, NodeName, SystemId};
-use crate::runtime::{self, Runtime};
-use crate::session::{Client, Transport};
-use crate::watch;
+use crate::Member;
+use crate::driver::{Database, Error, RunRole, RunState, StartMode, Tree};
+use crate::poll::{Known, Snapshot};
+use crate::shared::Shared;
 use course::Course;
 use standby::Stream;
 
@@ -672,3 +670,6 @@ fn foreign(state: &ClusterState, data: &Data) -> Option<String> {
         _ => None,
     }
 }
+
+#[cfg(test)]
+mod tests;

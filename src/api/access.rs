@@ -1,17 +1,16 @@
 //! Keys, and how callers and nodes are let in.
 
-use super::error::Error;
-use super::gate;
-use super::operate::{Operations, PROPOSAL_MAX};
-use super::timer::within;
-use crate::convert;
-use crate::domain::Reply;
-use crate::domain::access::{AccessAct, AccessCommand, Encryption, Role};
-use crate::domain::level::Level;
-use crate::domain::rule;
-use crate::domain::rule::Rule;
-use crate::domain::types::{KeyName, WallMillis};
-use crate::pb::v1;
+use quorate_domain::access::{AccessAct, AccessCommand, Encryption, Role};
+use quorate_domain::level::Level;
+use quorate_domain::rule::Rule;
+use quorate_domain::{Reply, rule};
+use quorate_pb::v1;
+use quorate_types::{KeyName, WallMillis};
+
+use crate::error::Error;
+use crate::operate::{Operations, PROPOSAL_MAX};
+use crate::timer::within;
+use crate::{convert, gate};
 
 /// Why access is not changed, where that is not the agreed state's.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -138,5 +137,5 @@ pub(super) fn random() -> Result<[u8; 32], Error> {
 }
 
 fn key_name(name: &str) -> Result<KeyName, Error> {
-    KeyName::new(name).map_err(|e| super::request::refused("name", e))
+    KeyName::new(name).map_err(|e| crate::request::refused("name", e))
 }

@@ -4,17 +4,18 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use super::error::Error;
-use super::operate::{Operations, led_here};
-use super::pool_metrics::{self, Sample};
-use super::proxy_broker::CommandBroker;
-use super::request;
-use super::status::find;
-use crate::domain::ClusterState;
-use crate::domain::types::{BootTime, ClusterName, Epoch};
-use crate::pb::v1;
-use crate::view::View;
+use quorate_domain::ClusterState;
+use quorate_domain::view::View;
 use quorate_host::watch;
+use quorate_pb::v1;
+use quorate_types::{BootTime, ClusterName, Epoch};
+
+use crate::error::Error;
+use crate::operate::{Operations, led_here};
+use crate::pool_metrics::{self, Sample};
+use crate::proxy_broker::CommandBroker;
+use crate::request;
+use crate::status::find;
 
 /// A proxy that is silent for so long is forgotten. It tells something every three seconds.
 const SILENCE: Duration = Duration::from_secs(10);

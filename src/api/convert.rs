@@ -16,10 +16,10 @@ mod status;
 
 use std::time::Duration;
 
-use crate::domain::alarm::Alarm;
-use crate::domain::sync::SyncConfig;
-use crate::domain::types::Lsn;
-use crate::pb::v1;
+use quorate_domain::alarm::Alarm;
+use quorate_domain::sync::SyncConfig;
+use quorate_pb::v1;
+use quorate_types::Lsn;
 
 pub use access::access;
 pub use connection::hosts;

@@ -4,15 +4,16 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::error::Error;
-use super::status::find;
+use quorate_domain::doctor::{self, Patient, Voter};
+use quorate_domain::plan::{FRESH, Finding};
+use quorate_domain::view::{ClusterView, Controller, View};
+use quorate_domain::{ClusterState, ControlState};
+use quorate_pb::v1;
+use quorate_types::{ClusterName, MemberName};
+
 use crate::convert::diagnosis;
-use crate::domain::doctor::{self, Patient, Voter};
-use crate::domain::plan::{FRESH, Finding};
-use crate::domain::types::{ClusterName, MemberName};
-use crate::domain::{ClusterState, ControlState};
-use crate::pb::v1;
-use crate::view::{ClusterView, Controller, View};
+use crate::error::Error;
+use crate::status::find;
 
 /// What is wrong with the control plane, and with one cluster or with all.
 pub(super) fn diagnose(

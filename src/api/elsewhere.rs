@@ -3,20 +3,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_domain::plan::OperationProblem;
+use quorate_domain::view::View;
+use quorate_pb::v1::control_plane_client::ControlPlaneClient;
+use quorate_types::{ClusterName, MemberName};
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::{Code, Request, Response, Status};
 
-use super::error::Error;
-use super::gate;
-use super::nodes::NodeProblem;
-use super::source::Source;
-use super::status::find;
-use super::timer::within;
-use crate::domain::plan::OperationProblem;
-use crate::domain::types::{ClusterName, MemberName};
-use crate::net;
-use crate::pb::v1::control_plane_client::ControlPlaneClient;
-use crate::view::View;
+use crate::error::Error;
+use crate::gate;
+use crate::nodes::NodeProblem;
+use crate::source::Source;
+use crate::status::find;
+use crate::timer::within;
 
 /// Metadata of a call that was passed on: it goes no further.
 const PASSED_ON: &str = "quorate-passed-on";
@@ -76,7 +75,7 @@ pub(super) async fn ask<T, R, F>(
     (node, address): (&str, &str),
     came_with: &MetadataMap,
     request: T,
-    call: impl FnOnce(ControlPlaneClient<net::Channel>, Request<T>) -> F,
+    call: impl FnOnce(ControlPlaneClient<quorate_net::Channel>, Request<T>) -> F,
 ) -> Result<R, Status>
 where
     F: Future<Output = Result<Response<R>, Status>>,
@@ -99,17 +98,18 @@ where
         }
         // What the node itself refuses has details.
         Some(Err(status)) if !status.details().is_empty() => Err(status),
-        Some(Err(status)) => Err(silent(net::cause(&status))),
+        Some(Err(status)) => Err(silent(quorate_net::cause(&status))),
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use quorate_domain::ControlState;
+    use quorate_domain::state::{ClusterSpec, ClusterState, Member};
+    use quorate_domain::view::Controller;
+    use quorate_types::NodeName;
+
     use super::*;
-    use crate::domain::ControlState;
-    use crate::domain::state::{ClusterSpec, ClusterState, Member};
-    use crate::domain::types::NodeName;
-    use crate::view::Controller;
 
     fn view() -> View {
         let name = |text: &str| MemberName::new(text).unwrap();

@@ -1,21 +1,21 @@
 //! Every error of the API, and the only place where one becomes a gRPC status.
 
+use quorate_domain::alarm::bounded;
+use quorate_domain::plan::OperationProblem;
+use quorate_domain::rule::Rule;
+use quorate_domain::specification::Problem;
+use quorate_domain::view::Controller;
+use quorate_domain::{Rejection, rule};
+use quorate_pb::{details, v1};
+use quorate_types::ClusterName;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
-use super::LEADER_HEADER;
-use super::access::AccessProblem;
-use super::gate::Denied;
-use super::nodes::NodeProblem;
-use super::source::ProposeError;
-use crate::domain::alarm::bounded;
-use crate::domain::plan::OperationProblem;
-use crate::domain::rule::Rule;
-use crate::domain::specification::Problem;
-use crate::domain::types::ClusterName;
-use crate::domain::{Rejection, rule};
-use crate::pb::{details, v1};
-use crate::view::Controller;
+use crate::LEADER_HEADER;
+use crate::access::AccessProblem;
+use crate::gate::Denied;
+use crate::nodes::NodeProblem;
+use crate::source::ProposeError;
 
 /// Longest piece of a request that is repeated in an error, in characters.
 const VALUE_CHARS_MAX: usize = 100;
@@ -268,10 +268,11 @@ fn join(problems: &[OperationProblem]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use quorate_domain::membership::MembershipRefusal;
+    use quorate_domain::nodes::NodesRejection;
+    use quorate_types::{Epoch, MemberName};
+
     use super::*;
-    use crate::domain::membership::MembershipRefusal;
-    use crate::domain::nodes::NodesRejection;
-    use crate::domain::types::{Epoch, MemberName};
 
     fn cluster(name: &str) -> ClusterName {
         ClusterName::new(name).unwrap()

@@ -13,6 +13,12 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use quorate_domain::access::{Access, Caller, CallerWay, KeyProblem, Role};
+use quorate_domain::rule;
+use quorate_domain::rule::Rule;
+use quorate_domain::view::View;
+use quorate_net::{FOR_NODE, KEY, Peer, Way};
+use quorate_types::{KeyName, WallMillis};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use tonic::body::Body;
@@ -20,14 +26,8 @@ use tonic::codegen::{Service, http};
 use tonic::metadata::AsciiMetadataValue;
 use tonic::server::NamedService;
 
-use super::error::Error;
-use super::source::Source;
-use crate::domain::access::{Access, Caller, CallerWay, KeyProblem, Role};
-use crate::domain::rule;
-use crate::domain::rule::Rule;
-use crate::domain::types::{KeyName, WallMillis};
-use crate::net::{FOR_NODE, KEY, Peer, Way};
-use crate::view::View;
+use crate::error::Error;
+use crate::source::Source;
 
 /// Who somebody is, as the node says that passes his call on.
 const CALLER: &str = "quorate-caller";
@@ -351,11 +351,11 @@ mod tests {
     use std::net::SocketAddr;
 
     use prost::Message as _;
+    use quorate_domain::ControlState;
+    use quorate_domain::access::Key;
+    use quorate_pb::DESCRIPTORS;
 
     use super::*;
-    use crate::domain::ControlState;
-    use crate::domain::access::Key;
-    use crate::pb::DESCRIPTORS;
 
     const NOW: WallMillis = WallMillis(1_000);
 

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use futures_util::stream;
+use quorate_pb::v1::control_plane_server::ControlPlaneServer;
 use tokio::sync::Semaphore;
 use tokio::sync::watch::Receiver;
 use tonic::server::NamedService;
@@ -10,11 +11,10 @@ use tonic::{Request, Response, Status};
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse, health_server};
 
-use super::WATCHES_MAX;
-use super::error::Error;
-use super::service::Api;
-use super::watch::{Boxed, stopped};
-use crate::pb::v1::control_plane_server::ControlPlaneServer;
+use crate::WATCHES_MAX;
+use crate::error::Error;
+use crate::service::Api;
+use crate::watch::{Boxed, stopped};
 
 /// Health of the process. A watch of it ends after the shutdown was told, so that it does not hold
 /// the shutdown up.

@@ -2,19 +2,19 @@
 
 use std::time::Duration;
 
-use super::error::Error;
-use super::operate::{LOOK_EVERY, Operations, allowed, check};
-use super::request;
-use super::status::find;
-use super::timer::found;
-use crate::convert;
-use crate::domain::command::Change;
-use crate::domain::observation::Observations;
-use crate::domain::operation::{Later, Restart};
-use crate::domain::plan::{self, OperationProblem};
-use crate::domain::token::Token;
-use crate::domain::types::{ClusterName, MemberName, WallMillis};
-use crate::pb::v1;
+use quorate_domain::command::Change;
+use quorate_domain::observation::Observations;
+use quorate_domain::operation::{Later, Restart};
+use quorate_domain::plan::{self, OperationProblem};
+use quorate_domain::token::Token;
+use quorate_pb::v1;
+use quorate_types::{ClusterName, MemberName, WallMillis};
+
+use crate::error::Error;
+use crate::operate::{LOOK_EVERY, Operations, allowed, check};
+use crate::status::find;
+use crate::timer::found;
+use crate::{convert, request};
 
 /// How long members may take to say which settings wait for a restart.
 const SETTINGS_MAX: Duration = Duration::from_secs(5);

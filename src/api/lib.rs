@@ -40,16 +40,11 @@ mod within;
 
 use std::sync::Arc;
 
-use quorate_config as config;
-use quorate_domain::{self as domain, view};
-use quorate_net as net;
-use quorate_pb as pb;
+use quorate_pb::DESCRIPTORS;
+use quorate_pb::v1::control_plane_server::ControlPlaneServer;
 use tokio::sync::watch::Receiver;
 use tonic::service::Routes;
 use tonic::service::interceptor::InterceptedService;
-
-use crate::pb::DESCRIPTORS;
-use crate::pb::v1::control_plane_server::ControlPlaneServer;
 
 pub use clients::Proxies;
 pub use error::Error;
@@ -68,8 +63,6 @@ pub const WATCHES_MAX: usize = 256;
 /// Metadata in which a caller may name the control plane that it means. A wrong name is refused;
 /// none is accepted, since people call by hand.
 pub const CONTROL_PLANE_HEADER: &str = "quorate-control-plane";
-/// The socket below the `run_dir` of a node by which root and the user of the daemon call it.
-pub const SOCKET: &str = "api.sock";
 /// Metadata of an error that names the leader's address.
 pub const LEADER_HEADER: &str = "quorate-leader";
 

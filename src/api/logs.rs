@@ -4,15 +4,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
+use quorate_pb::v1;
 use tonic::{Request, Status};
 
-use super::elsewhere::{self, Place};
-use super::error::Error;
-use super::request;
-use super::source::{LogPart, LogReader, LogsOf};
-use super::timer::sleep;
-use super::watch::{Base, Boxed, stopped};
-use crate::pb::v1;
+use crate::elsewhere::{self, Place};
+use crate::error::Error;
+use crate::request;
+use crate::source::{LogPart, LogReader, LogsOf};
+use crate::timer::sleep;
+use crate::watch::{Base, Boxed, stopped};
 
 /// How often is looked for news while somebody follows.
 const LOOK_EVERY: Duration = Duration::from_millis(500);

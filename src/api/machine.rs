@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
+use quorate_pb::v1;
 use tonic::{Request, Status};
 
-use super::elsewhere::{self, Place};
-use super::source::Source;
-use crate::pb::v1;
+use crate::elsewhere::{self, Place};
+use crate::source::Source;
 
 /// Describes the node that is asked for: this one, or another one, which is asked.
 pub(super) async fn describe(

@@ -1,22 +1,22 @@
 //! Members and clusters that come and go.
 
-use super::access::AccessProblem;
-use super::error::Error;
-use super::operate::Operations;
-use super::request;
-use super::status::find;
-use crate::domain::clusters::ClustersChange;
-use crate::domain::command::Change;
-use crate::domain::membership::MembershipChange;
-use crate::domain::observation::{Condition, Observations, Observed};
-use crate::domain::specification::{Destination, StoredSpec};
-use crate::domain::state::Phase;
-use crate::domain::token::Token;
-use crate::domain::types::{ClusterName, MemberName};
-use crate::domain::{Command, ControlState, Position, Rejection, Reply, apply, plan};
-use crate::pb::v1;
-use crate::view::View;
-use crate::{config, convert};
+use quorate_domain::clusters::ClustersChange;
+use quorate_domain::command::Change;
+use quorate_domain::membership::MembershipChange;
+use quorate_domain::observation::{Condition, Observations, Observed};
+use quorate_domain::specification::{Destination, StoredSpec};
+use quorate_domain::state::Phase;
+use quorate_domain::token::Token;
+use quorate_domain::view::View;
+use quorate_domain::{Command, ControlState, Position, Rejection, Reply, apply, plan};
+use quorate_pb::v1;
+use quorate_types::{ClusterName, MemberName};
+
+use crate::access::AccessProblem;
+use crate::error::Error;
+use crate::operate::Operations;
+use crate::status::find;
+use crate::{convert, request};
 
 /// Where a dry run is applied: no entry of the log stands there.
 const NOWHERE: Position = Position { term: 0, index: 0 };
@@ -107,7 +107,7 @@ impl Operations {
             self.apply(cluster, change, None).await?;
             return Ok(v1::CreateClusterResponse {});
         }
-        let read = config::definition(&cluster, &request.specification);
+        let read = quorate_config::definition(&cluster, &request.specification);
         let spec = read.map_err(|problems| Error::Field {
             field: "specification",
             value: String::new(),

@@ -4,22 +4,22 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::access::random;
-use super::error::Error;
-use super::gate;
-use super::operate::{Operations, PROPOSAL_MAX};
-use super::request;
-use super::timer::within;
+use quorate_domain::access::{AccessAct, CallerWay};
+use quorate_domain::level::Level;
+use quorate_domain::nodes::{NodeChange, Nodes, NodesAct, NodesCommand, NodesRejection, waiting};
+use quorate_domain::plan::FRESH;
+use quorate_domain::rule::Rule;
+use quorate_domain::view::View;
+use quorate_domain::{ControlState, Rejection, Reply, rule};
+use quorate_pb::v1;
+use quorate_types::{NodeId, NodeName, WallMillis};
+
+use crate::access::random;
 use crate::convert::millis;
-use crate::domain::access::{AccessAct, CallerWay};
-use crate::domain::level::Level;
-use crate::domain::nodes::{NodeChange, Nodes, NodesAct, NodesCommand, NodesRejection, waiting};
-use crate::domain::plan::FRESH;
-use crate::domain::rule::Rule;
-use crate::domain::types::{NodeId, NodeName, WallMillis};
-use crate::domain::{ControlState, Rejection, Reply, rule};
-use crate::pb::v1;
-use crate::view::View;
+use crate::error::Error;
+use crate::operate::{Operations, PROPOSAL_MAX};
+use crate::timer::within;
+use crate::{gate, request};
 
 const EXPIRES_DEFAULT_MS: u64 = 86_400_000;
 const EXPIRES_MIN_MS: u64 = 60_000;

@@ -3,27 +3,25 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_domain::access::Role;
+use quorate_domain::command::Change;
+use quorate_domain::level::Level;
+use quorate_domain::observation::Condition;
+use quorate_domain::operation::Later;
+use quorate_domain::plan::{self, OperationProblem, Slots};
+use quorate_domain::token::Token;
+use quorate_domain::view::View;
+use quorate_domain::{ClusterState, Command, ControlState, Reply};
+use quorate_pb::v1;
+use quorate_types::{ClusterName, MemberName};
 use tokio::sync::watch::Receiver;
 
-use super::error::Error;
-use super::gate;
-use super::request;
-use super::source::Source;
-use super::status::find;
-use super::timer::{found, within};
-use super::watch::stopped;
-use crate::convert;
-use crate::domain::access::Role;
-use crate::domain::command::Change;
-use crate::domain::level::Level;
-use crate::domain::observation::Condition;
-use crate::domain::operation::Later;
-use crate::domain::plan::{self, OperationProblem, Slots};
-use crate::domain::token::Token;
-use crate::domain::types::{ClusterName, MemberName};
-use crate::domain::{ClusterState, Command, ControlState, Reply};
-use crate::pb::v1;
-use crate::view::View;
+use crate::error::Error;
+use crate::source::Source;
+use crate::status::find;
+use crate::timer::{found, within};
+use crate::watch::stopped;
+use crate::{convert, gate, request};
 
 /// Longest wait for a barrier. It needs one round trip to a quorum.
 const BARRIER_MAX: Duration = Duration::from_secs(3);
@@ -49,7 +47,7 @@ impl Operations {
         };
         match within(BARRIER_MAX, self.source.read_barrier()).await {
             // A barrier changes nothing, so that there is no outcome to be unknown.
-            None | Some(Err(super::ProposeError::Unknown)) => Err(late()),
+            None | Some(Err(crate::ProposeError::Unknown)) => Err(late()),
             Some(result) => {
                 result?;
                 Ok(self.source.view().state.clone())

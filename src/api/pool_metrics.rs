@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::pb::v1;
+use quorate_pb::v1;
 
 /// The name of a metric, the values of its labels, and its value. Durations are in microseconds.
 pub type Sample = (&'static str, Vec<String>, u64);

@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use prost::Message as _;
+use quorate_pb::v1;
 use tokio::sync::{mpsc, oneshot};
 
-use super::clients::{PROXIES_MAX, sanitize, sanitize_cluster};
-use super::error::Error;
-use crate::pb::v1;
+use crate::clients::{PROXIES_MAX, sanitize, sanitize_cluster};
+use crate::error::Error;
 
 /// Maximum number of commands that wait for one proxy to read them.
 const QUEUE_MAX: usize = 32;

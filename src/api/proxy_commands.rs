@@ -4,17 +4,17 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use futures_util::stream;
+use quorate_pb::v1::{self, ProxyAction, ProxyOutcome};
+use quorate_types::ClusterName;
 
-use super::clients::{CLUSTERS_MAX, ProxyProcess, sanitize};
-use super::error::Error;
-use super::operate::{LOOK_EVERY, Operations, led_here};
-use super::proxy_broker::Delivery;
-use super::status::find;
-use super::timer::{found, within};
-use super::watch::{Boxed, stopped};
-use super::{gate, request};
-use crate::domain::types::ClusterName;
-use crate::pb::v1::{self, ProxyAction, ProxyOutcome};
+use crate::clients::{CLUSTERS_MAX, ProxyProcess, sanitize};
+use crate::error::Error;
+use crate::operate::{LOOK_EVERY, Operations, led_here};
+use crate::proxy_broker::Delivery;
+use crate::status::find;
+use crate::timer::{found, within};
+use crate::watch::{Boxed, stopped};
+use crate::{gate, request};
 
 /// How long a proxy has to answer, in addition to the command's `wait_ms`.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
-use super::error::Error;
-use crate::domain::operation::{AHEAD_MS_MAX, DEADLINE_MS_MAX};
-use crate::domain::token::Token;
-use crate::domain::types::{ClusterName, Epoch, MemberName, ParseError, WallMillis};
-use crate::domain::{ClusterState, Rejection};
+use quorate_domain::operation::{AHEAD_MS_MAX, DEADLINE_MS_MAX};
+use quorate_domain::token::Token;
+use quorate_domain::{ClusterState, Rejection};
+use quorate_types::{ClusterName, Epoch, MemberName, ParseError, WallMillis};
+
+use crate::error::Error;
 
 /// Longest text of the caller that is kept, in bytes.
 const TEXT_BYTES_MAX: usize = 100;
@@ -154,7 +155,7 @@ pub(super) fn log_lines(lines: u32) -> Result<usize, Error> {
 
 /// How many events at most.
 pub(super) fn limit(limit: u32) -> Result<usize, Error> {
-    let max = u32::try_from(crate::domain::state::HISTORY_MAX).unwrap_or(u32::MAX);
+    let max = u32::try_from(quorate_domain::state::HISTORY_MAX).unwrap_or(u32::MAX);
     Ok(bounded("limit", limit, max, 1..=max)? as usize)
 }
 

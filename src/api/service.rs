@@ -2,21 +2,20 @@
 
 use std::sync::Arc;
 
+use quorate_domain::explain;
+use quorate_pb::v1;
 use tokio::sync::Semaphore;
 use tokio::sync::watch::Receiver;
 use tonic::{Request, Response, Status};
-
-use super::doctor::Examined;
-use super::error::Error;
-use super::operate::Operations;
-use super::source::Source;
-use super::status::{find, status};
-use super::watch::{self, Base, Boxed, Wanted};
-use super::{WATCHES_MAX, doctor, logs, machine, request};
-use crate::convert;
-use crate::domain::explain;
-use crate::pb::v1;
 use v1::control_plane_server::ControlPlane;
+
+use crate::doctor::{self, Examined};
+use crate::error::Error;
+use crate::operate::Operations;
+use crate::source::Source;
+use crate::status::{find, status};
+use crate::watch::{self, Base, Boxed, Wanted};
+use crate::{WATCHES_MAX, convert, logs, machine, request};
 
 /// The service `quorate.v1.ControlPlane`.
 pub struct Api {
@@ -337,7 +336,7 @@ impl ControlPlane for Api {
         &self,
         mut request: Request<v1::UpdateSpecRequest>,
     ) -> Result<Response<v1::UpdateSpecResponse>, Status> {
-        super::spec_presence::restore_omitted_flags(&mut request);
+        crate::spec_presence::restore_omitted_flags(&mut request);
         Ok(Response::new(self.operations.update_spec(request.into_inner()).await?))
     }
 

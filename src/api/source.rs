@@ -3,18 +3,17 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use quorate_domain::access::AccessCommand;
+use quorate_domain::nodes::NodesCommand;
+use quorate_domain::view::{Controller, View};
+use quorate_domain::{Command, Reply};
+use quorate_host::watch::Receiver;
+use quorate_types::{ClusterName, MemberName, NodeId, WallMillis};
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http;
 
-use super::clients::Proxies;
-use crate::domain::access::AccessCommand;
-use crate::domain::nodes::NodesCommand;
-use crate::domain::types::{ClusterName, MemberName, NodeId, WallMillis};
-use crate::domain::{Command, Reply};
-use crate::net;
-use crate::view::{Controller, View};
-use quorate_host::watch::Receiver;
+use crate::clients::Proxies;
 
 /// The node, as the API sees it. Object-safe: the API holds an `Arc<dyn Source>`.
 #[tonic::async_trait]
@@ -76,8 +75,8 @@ pub trait Source: Send + Sync + 'static {
     ///
     /// # Errors
     /// The address is none.
-    fn connection(&self, address: &str) -> Result<net::Channel, net::Error> {
-        Err(net::Error::Address { address: address.to_owned() })
+    fn connection(&self, address: &str) -> Result<quorate_net::Channel, quorate_net::Error> {
+        Err(quorate_net::Error::Address { address: address.to_owned() })
     }
     /// What this node says of itself.
     async fn describe(&self) -> Described {

@@ -3,22 +3,21 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::access::AccessProblem;
-use super::error::Error;
-use super::operate::{LOOK_EVERY, Operations};
-use super::request;
-use super::status::find;
-use super::timer::found;
-use crate::convert;
-use crate::domain::apply;
-use crate::domain::catalogue::Catalogue;
-use crate::domain::command::Change;
-use crate::domain::libraries;
-use crate::domain::observation::Observations;
-use crate::domain::specification::{Problem, differences, problems};
-use crate::domain::state::{ClusterSpec, ClusterState, Phase};
-use crate::domain::types::ClusterName;
-use crate::pb::v1;
+use quorate_domain::catalogue::Catalogue;
+use quorate_domain::command::Change;
+use quorate_domain::observation::Observations;
+use quorate_domain::specification::{Problem, differences, problems};
+use quorate_domain::state::{ClusterSpec, ClusterState, Phase};
+use quorate_domain::{apply, libraries};
+use quorate_pb::v1;
+use quorate_types::ClusterName;
+
+use crate::access::AccessProblem;
+use crate::error::Error;
+use crate::operate::{LOOK_EVERY, Operations};
+use crate::status::find;
+use crate::timer::found;
+use crate::{convert, request};
 
 /// How long a changed parameter waits for a leader that was elected a moment ago: a member that runs tells it within
 /// a second or two what its PostgreSQL takes.
@@ -140,7 +139,7 @@ fn refuse(problems: Vec<Problem>) -> Result<(), Error> {
 
 fn no_revision(cluster: &ClusterState, revision: u64) -> Error {
     let kept = cluster.spec_history.iter().map(|r| r.revision).collect();
-    crate::domain::Rejection::NoSuchRevision { revision, kept }.into()
+    quorate_domain::Rejection::NoSuchRevision { revision, kept }.into()
 }
 
 /// The parameters that have another value in `new`.

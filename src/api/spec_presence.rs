@@ -6,15 +6,14 @@
 //! The second release declared `encryption_required` and `early_takeover` as plain `bool`, so its clients omit `false`.
 //! This module restores that `false` wherever the client provably knows the two fields.
 
+use quorate_domain::access::CallerWay;
+use quorate_pb::v1;
 use tonic::Request;
-
-use crate::domain::access::CallerWay;
-use crate::pb::v1;
 
 /// Fills in the fields that a client of the second release omitted because they are false.
 pub(super) fn restore_omitted_flags(request: &mut Request<v1::UpdateSpecRequest>) {
     let agent = request.metadata().get("user-agent").and_then(|agent| agent.to_str().ok());
-    let way = super::gate::caller().map(|caller| caller.way);
+    let way = crate::gate::caller().map(|caller| caller.way);
     let is_recent = is_recent_hactl(agent, &request.get_ref().requested_by, way);
     if let Some(spec) = &mut request.get_mut().spec {
         restore(spec, is_recent);
@@ -42,17 +41,17 @@ fn restore(spec: &mut v1::ClusterSpec, is_recent_hactl: bool) {
 #[cfg(test)]
 mod tests {
     use prost::Message as _;
+    use quorate_domain::specification::{Form, KEYS, differences};
+    use quorate_domain::state::ClusterSpec;
 
     use super::*;
     use crate::convert;
-    use crate::domain::specification::{Form, KEYS, differences};
-    use crate::domain::state::ClusterSpec;
 
     /// The highest field number of `ClusterSpec` in the first release.
     const FIRST_RELEASE_FIELD_MAX: i32 = 15;
 
     fn fields() -> Vec<prost_types::FieldDescriptorProto> {
-        let files = prost_types::FileDescriptorSet::decode(crate::pb::DESCRIPTORS).unwrap().file;
+        let files = prost_types::FileDescriptorSet::decode(quorate_pb::DESCRIPTORS).unwrap().file;
         let public = files.into_iter().filter(|file| file.package() == "quorate.v1");
         let mut messages = public.flat_map(|file| file.message_type);
         messages.find(|message| message.name() == "ClusterSpec").unwrap().field

@@ -2,14 +2,15 @@
 
 use std::sync::Arc;
 
-use super::doctor::Examined;
-use super::error::Error;
+use quorate_domain::level::Level;
+use quorate_domain::view::View;
+use quorate_domain::{ClusterState, ControlState};
+use quorate_pb::v1;
+use quorate_types::ClusterName;
+
 use crate::convert::{self, Seen, millis};
-use crate::domain::level::Level;
-use crate::domain::types::ClusterName;
-use crate::domain::{ClusterState, ControlState};
-use crate::pb::v1;
-use crate::view::View;
+use crate::doctor::Examined;
+use crate::error::Error;
 
 /// The cluster of that name in `state`.
 pub(super) fn find<'a>(

@@ -6,19 +6,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{Stream, stream};
+use quorate_domain::view::View;
+use quorate_host::watch::Receiver;
+use quorate_pb::v1;
+use quorate_types::ClusterName;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 use tonic::Status;
 
-use super::error::Error;
-use super::operate::led_here;
-use super::source::Source;
-use super::status::{find, status, timeless};
-use super::timer::sleep;
 use crate::convert;
-use crate::domain::types::ClusterName;
-use crate::pb::v1;
-use crate::view::View;
-use quorate_host::watch::Receiver;
+use crate::error::Error;
+use crate::operate::led_here;
+use crate::source::Source;
+use crate::status::{find, status, timeless};
+use crate::timer::sleep;
 
 /// A stream of messages of the API.
 pub(super) type Boxed<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;

@@ -8,22 +8,22 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use quorate_domain::access::Role;
+use quorate_net::{FOR_NODE, KEY, Peer, Way};
+use quorate_pb::details;
+use quorate_pb::v1::control_plane_client::ControlPlaneClient;
+use quorate_pb::v1::control_plane_server::ControlPlaneServer;
+use quorate_types::WallMillis;
 use tokio::sync::watch::Receiver;
 use tonic::body::Body;
 use tonic::codegen::{Service, http};
 use tonic::{Code, Response, Status};
 
-use super::error::Error;
-use super::gate::{self, Denied, Gate};
-use super::service::Api;
-use super::source::Source;
-use super::{LEADER_HEADER, REQUEST_BYTES_MAX};
-use crate::domain::access::Role;
-use crate::domain::types::WallMillis;
-use crate::net::{FOR_NODE, KEY, Peer, Way};
-use crate::pb::details;
-use crate::pb::v1::control_plane_client::ControlPlaneClient;
-use crate::pb::v1::control_plane_server::ControlPlaneServer;
+use crate::error::Error;
+use crate::gate::{self, Denied, Gate};
+use crate::service::Api;
+use crate::source::Source;
+use crate::{LEADER_HEADER, REQUEST_BYTES_MAX};
 
 /// Largest answer that is read, in bytes: a status of thousands of clusters.
 const ANSWER_BYTES_MAX: usize = 64 * 1024 * 1024;

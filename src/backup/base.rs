@@ -38,9 +38,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use quorate_domain::calendar;
-use quorate_domain::types::{Lsn, WallMillis};
 use quorate_postgres::os_user::OsUser;
+use quorate_types::{Lsn, WallMillis, calendar};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_postgres::Client;

@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use quorate_domain::types::WallMillis;
+use quorate_types::WallMillis;
 
 pub(crate) use self::object::validate;
 pub use self::report::{Finding, Problem, Report, RepositoryReport, TimeRange};

@@ -4,7 +4,7 @@
 //! say, and a deposed primary cannot supersede it. Versions are small and are never expired.
 
 use quorate_domain::specification::StoredSpec;
-use quorate_domain::types::Epoch;
+use quorate_types::Epoch;
 
 use crate::{Error, Seal, Sites};
 
@@ -81,7 +81,7 @@ pub async fn store(
 #[cfg(test)]
 mod tests {
     use quorate_domain::state::ClusterSpec;
-    use quorate_domain::types::WallMillis;
+    use quorate_types::WallMillis;
 
     use super::*;
 

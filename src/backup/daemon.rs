@@ -46,22 +46,20 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_backup::Sites;
-use quorate_backup::keep::{self, Member, Plan};
-use quorate_backup::retention::Counts;
+use quorate_client::SOCKET;
+use quorate_config::{Config, PasswordRole, Problem, Secret, known_secrets};
+use quorate_host::small_file;
+use quorate_postgres::access::{Access, DATABASE};
+use quorate_postgres::binaries::major_of;
+use quorate_postgres::connect::Target;
+use quorate_postgres::credentials::{Login, Password};
+use quorate_postgres::os_user::{self, OsUser};
 
+use crate::Sites;
+use crate::keep::{self, Member, Plan};
+use crate::retention::Counts;
 use command::Order;
 use follow::Follower;
-
-use crate::client::SOCKET;
-use crate::config::{self, Config, PasswordRole, Secret};
-use crate::node::{current_secrets, known_secrets};
-use crate::postgres::access::{Access, DATABASE};
-use crate::postgres::binaries::major_of;
-use crate::postgres::connect::Target;
-use crate::postgres::credentials::{Login, Password};
-use crate::postgres::os_user::{self, OsUser};
-use crate::small_file;
 
 /// The user that members are asked as, where the one without a password is not let in.
 const SUPERUSER: &str = "postgres";
@@ -79,7 +77,7 @@ pub enum Error {
     },
     /// The secret or a password cannot be read.
     #[error("{0}")]
-    Secret(config::Problem),
+    Secret(quorate_config::Problem),
     /// The printed key cannot be read.
     #[error("{}: {why}", file.display())]
     Key {
@@ -90,20 +88,20 @@ pub enum Error {
     },
     /// A password cannot be used.
     #[error(transparent)]
-    Password(#[from] crate::postgres::credentials::Error),
+    Password(#[from] quorate_postgres::credentials::Error),
     /// The user of a member's server cannot be used.
     #[error(transparent)]
     User(#[from] os_user::Error),
     /// The sites.
     #[error(transparent)]
-    Site(#[from] quorate_backup::Error),
+    Site(#[from] crate::Error),
 }
 
 /// Where the backups of this file go.
 ///
 /// # Errors
 /// Nowhere, or settings are wrong.
-pub fn sites(backup: &config::Backup) -> Result<Sites, Error> {
+pub fn sites(backup: &quorate_config::Backup) -> Result<Sites, Error> {
     Ok(Sites::open(&backup.sites, backup.write_sites)?)
 }
 
@@ -120,14 +118,14 @@ pub fn key(file: &Path) -> Result<String, Error> {
 /// Where a process of this node asks the control plane: through the socket of the node, and while that is away the
 /// controllers, which may answer.
 pub fn endpoints(config: &Config) -> Vec<String> {
-    let socket = config.node.run_dir.join(crate::api::SOCKET);
+    let socket = config.node.run_dir.join(quorate_net::API_SOCKET);
     let mut endpoints = vec![format!("{SOCKET}{}", socket.display())];
     endpoints.extend(config.controllers.iter().map(|c| c.address.to_string()));
     endpoints
 }
 
 /// When, and how much.
-pub fn plan(backup: &config::Backup) -> Plan {
+pub fn plan(backup: &quorate_config::Backup) -> Plan {
     Plan {
         intervals: keep::Intervals::new(backup.archive_interval),
         every: backup.every_hours.map(|hours| Duration::from_secs(hours * 3600)),
@@ -154,7 +152,11 @@ pub fn members(config: &Config) -> Result<Vec<Member>, Error> {
     config.members.iter().map(|member| one(config, member, &secrets)).collect()
 }
 
-fn one(config: &Config, member: &config::Member, secrets: &[Secret]) -> Result<Member, Error> {
+fn one(
+    config: &Config,
+    member: &quorate_config::Member,
+    secrets: &[Secret],
+) -> Result<Member, Error> {
     let Some(secret) = secrets.first() else { unreachable!("a node has a secret") };
     let password = config.password(member, PasswordRole::Superuser, secret);
     let password = password.map_err(Error::Secret)?;
@@ -193,7 +195,7 @@ pub async fn run(config: &Config) -> Result<(), Error> {
     if let Err(error) = std::fs::write("/proc/self/oom_score_adj", OOM_SCORE) {
         tracing::debug!(%error, "the kernel does not end this process first");
     }
-    quorate_backup::spare_memory();
+    crate::spare_memory();
     for member in &config.members {
         match Order::of(member, config, backup) {
             Some(order) => drop(tokio::spawn(command::keep(order))),
@@ -250,4 +252,15 @@ pub async fn run(config: &Config) -> Result<(), Error> {
     }
     keepers.run().await;
     Ok(())
+}
+
+/// The secrets that this node has now, for the backup keys.
+///
+/// # Errors
+/// The file cannot be used.
+fn current_secrets(config: &Config) -> Result<crate::keep::Secrets, Problem> {
+    let secrets = quorate_config::Secrets::load(config)?;
+    let text = |secret: &Secret| secret.expose().to_owned();
+    let accepted = secrets.all().into_iter().map(text).collect();
+    Ok(crate::keep::Secrets { accepted, former: secrets.former.as_ref().map(text) })
 }

@@ -12,7 +12,7 @@ mod wal;
 
 use std::io;
 
-use quorate_domain::types::{Lsn, Timeline};
+use quorate_types::{Lsn, Timeline};
 
 pub use self::archive::archive;
 pub use self::files::segment_bytes;

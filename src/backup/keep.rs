@@ -37,10 +37,10 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use quorate_domain::backup::{Coverage, Note};
-use quorate_domain::types::{Timeline, WallMillis};
 use quorate_host::small_file;
 use quorate_postgres::connect;
 use quorate_postgres::sql::Session;
+use quorate_types::{Timeline, WallMillis};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tracing::{debug, info, warn};

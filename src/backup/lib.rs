@@ -28,6 +28,7 @@
 pub mod base;
 pub mod check;
 pub mod configuration;
+pub mod daemon;
 mod error;
 pub mod export;
 pub mod files;

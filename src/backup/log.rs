@@ -37,8 +37,8 @@ pub use ship::{Gap, Shipper, Source, now};
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use quorate_domain::types::{Lsn, Timeline};
 use quorate_postgres::history::History;
+use quorate_types::{Lsn, Timeline};
 use tracing::warn;
 
 use crate::keys::control::unsigned_digest;

@@ -7,17 +7,15 @@
 mod counts;
 mod holds;
 pub mod manual;
-mod tidy;
+pub(crate) mod tidy;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use quorate_domain::types::{Lsn, Timeline, WallMillis};
+use quorate_types::{Lsn, Timeline, WallMillis};
 
 pub use self::counts::Counts;
 pub(crate) use self::holds::{Hold, Holds};
-#[cfg(test)]
-pub(crate) use self::tidy::tests as tests_of_days;
 pub use self::tidy::{Tidied, Verdict, evaluate, marked, tidy};
 use crate::log::FOLDER_BYTES;
 use crate::mutant::{Mutant, without};
@@ -260,5 +258,4 @@ pub fn due(
 }
 
 #[cfg(test)]
-#[path = "retention_test.rs"]
 mod tests;

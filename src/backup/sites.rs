@@ -43,7 +43,6 @@ use crate::mutant::{Mutant, without};
 use crate::{Error, Seal};
 use owner::Claim;
 pub use owner::Owner;
-use quorate_config::place;
 pub use quorate_config::place::{Place, problems};
 use selection::Observed;
 use site::Site;

@@ -14,7 +14,7 @@ mod verification;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use quorate_domain::types::{Lsn, Timeline, WallMillis};
+use quorate_types::{Lsn, Timeline, WallMillis};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -241,7 +241,7 @@ pub fn judge(trials: &[Trial], newest: Option<&Summary>, every: Option<Duration>
 
 #[cfg(test)]
 mod tests {
-    use quorate_domain::types::SystemId;
+    use quorate_types::SystemId;
 
     use super::*;
 

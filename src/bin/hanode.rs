@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
-use quorate::cli::manual::{self, ManualArgs};
-use quorate::config::{Config, JoinPlaces, LogFormat, ProxyHost};
-use quorate::{backups, guard, node, routing, stop, telemetry};
+use quorate_cli::manual::{self, ManualArgs};
+use quorate_config::{Config, JoinPlaces, LogFormat, ProxyHost};
 use quorate_host::priority;
+use quorate_node::{stop, telemetry};
 
 /// High availability for PostgreSQL: the daemon of one node.
 #[derive(Debug, Parser)]
@@ -83,7 +83,7 @@ enum Task {
         into: PathBuf,
         #[arg(long)]
         wal: Option<PathBuf>,
-        #[arg(long = "tablespace", value_parser = backups::copy::tablespace)]
+        #[arg(long = "tablespace", value_parser = quorate_backup::daemon::copy::tablespace)]
         tablespaces: Vec<(u32, PathBuf)>,
     },
     /// Checks a configuration file, and whether this machine fits it.
@@ -110,14 +110,14 @@ fn main() -> ExitCode {
     // The guard is this program under another name. It comes first: no thread, no open file.
     let arguments: Vec<OsString> = std::env::args_os().skip(1).collect();
     if arguments.first().is_some_and(|a| a == "guard") {
-        std::process::exit(guard::main(arguments.get(1..).unwrap_or_default()));
+        std::process::exit(quorate_guard::main(arguments.get(1..).unwrap_or_default()));
     }
-    if let Some(code) = backups::fetch::asked(&arguments) {
+    if let Some(code) = quorate_backup::daemon::fetch::asked(&arguments) {
         return code;
     }
     // And so is `hactl` where it is installed: it would be half as large again by itself.
     if name().is_some_and(|name| name == "hactl") {
-        return quorate::cli::main();
+        return quorate_cli::main();
     }
     match Arguments::parse().command {
         Task::Run { config } => run(config),
@@ -139,8 +139,15 @@ fn main() -> ExitCode {
         Task::Proxy { config } => report(proxy(&config)),
         Task::Backup { config } => report(backup(&config)),
         Task::Copy { config, cluster, member, system, timeline, into, wal, tablespaces } => {
-            let order =
-                backups::copy::Order { cluster, member, system, timeline, into, wal, tablespaces };
+            let order = quorate_backup::daemon::copy::Order {
+                cluster,
+                member,
+                system,
+                timeline,
+                into,
+                wal,
+                tablespaces,
+            };
             report(copy(&config, &order))
         }
         Task::Check { config } => check(config),
@@ -175,7 +182,7 @@ fn run(file: PathBuf) -> ExitCode {
             priority::raise_thread(priority::DAEMON);
         }
         let runtime = runtime()?;
-        let outcome = runtime.block_on(node::run(config, journal));
+        let outcome = runtime.block_on(quorate_node::run(config, journal));
         // A thread that is stuck on a frozen disk must not keep the daemon from ending.
         runtime.shutdown_timeout(std::time::Duration::from_secs(1));
         outcome?;
@@ -186,16 +193,16 @@ fn run(file: PathBuf) -> ExitCode {
 /// A session that fails must not end the others, so here a panic ends its task alone.
 fn proxy(file: &std::path::Path) -> anyhow::Result<()> {
     let (task, format) = match ProxyHost::load(file)? {
-        Some(host) => (routing::Task::of_host(&host)?, LogFormat::Text),
+        Some(host) => (quorate_proxy::daemon::Task::of_host(&host)?, LogFormat::Text),
         None => {
             let config = Config::load(file)?;
-            (routing::Task::of_node(&config)?, config.node.log_format)
+            (quorate_proxy::daemon::Task::of_node(&config)?, config.node.log_format)
         }
     };
     telemetry::start(format);
     // Clients have threads of their own.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(routing::run(task))?;
+    runtime.block_on(quorate_proxy::daemon::run(task))?;
     Ok(())
 }
 
@@ -204,14 +211,14 @@ fn backup(file: &std::path::Path) -> anyhow::Result<()> {
     let config = Config::load(file)?;
     telemetry::start(config.node.log_format);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(backups::run(&config))?;
+    runtime.block_on(quorate_backup::daemon::run(&config))?;
     Ok(())
 }
 
-fn copy(file: &std::path::Path, order: &backups::copy::Order) -> anyhow::Result<()> {
+fn copy(file: &std::path::Path, order: &quorate_backup::daemon::copy::Order) -> anyhow::Result<()> {
     let config = Config::load(file)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(backups::copy::copy(&config, order))?;
+    runtime.block_on(quorate_backup::daemon::copy::copy(&config, order))?;
     Ok(())
 }
 
@@ -234,7 +241,7 @@ fn join(
     };
     let data_dir = std::path::absolute(data_dir)?;
     let places = JoinPlaces { config: config.clone(), secret, data_dir, listen, sections };
-    runtime()?.block_on(node::join::join(file, &places))?;
+    runtime()?.block_on(quorate_node::join::join(file, &places))?;
     Ok(config)
 }
 
@@ -251,12 +258,12 @@ fn check(file: PathBuf) -> ExitCode {
         Err(error) => return report(Err(error.into())),
     }
     report(with_config(file, |config| {
-        let of_the_machine = quorate::config::machine_warnings(&config);
+        let of_the_machine = quorate_config::machine_warnings(&config);
         for warning in config.warnings.iter().chain(&of_the_machine) {
             println!("warning: {warning}");
         }
-        let mut problems = quorate::config::check_machine(&config);
-        problems.extend(quorate::config::check_places(&config));
+        let mut problems = quorate_config::check_machine(&config);
+        problems.extend(quorate_config::check_places(&config));
         if problems.is_empty() {
             println!("{}: the configuration is valid and fits this machine", config.file.display());
             return Ok(());

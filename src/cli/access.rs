@@ -1,14 +1,13 @@
 //! `hactl access`: who may call this control plane, and who did.
 
 use clap::{Args, Subcommand, ValueEnum};
+use quorate_client::Connection;
+use quorate_pb::{text, v1};
 
-use super::Context;
-use super::failure::Failure;
-use super::output::{self, Format, time};
-use super::table::{Column, Screen, Text, Tone, render};
-use super::when;
-use crate::client::Connection;
-use crate::pb::{text, v1};
+use crate::failure::Failure;
+use crate::output::{self, Format, time};
+use crate::table::{Column, Screen, Text, Tone, render};
+use crate::{Context, when};
 
 /// Arguments of `hactl access`.
 #[derive(Debug, Args)]
@@ -168,7 +167,7 @@ async fn add(mut context: Context, args: &AddArgs) -> Result<(), Failure> {
         RoleArg::Operator => v1::AccessRole::Operator,
         RoleArg::Admin => v1::AccessRole::Admin,
     };
-    let expires_in_ms = args.holds.map_or(0, crate::convert::millis);
+    let expires_in_ms = args.holds.map_or(0, quorate_api::convert::millis);
     let request = v1::AddKeyRequest { name: args.name.clone(), role: role.into(), expires_in_ms };
     let call = |mut c: Connection, request| async move { c.add_key(request).await };
     let added = context.client.ask(false, &request, call).await?;
@@ -237,7 +236,7 @@ fn table(access: &v1::GetAccessResponse, screen: Screen) -> String {
 
 fn now_ms() -> u64 {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-    now.map_or(0, crate::convert::millis)
+    now.map_or(0, quorate_api::convert::millis)
 }
 
 fn log(entries: &[v1::AccessEntry], screen: Screen) -> String {

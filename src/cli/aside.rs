@@ -1,10 +1,11 @@
 //! `hactl aside`: data directories that were replaced and kept.
 
-use super::Context;
-use super::failure::Failure;
-use super::output::{self, bytes};
-use super::table::{Column, Screen, Text, render};
-use crate::pb::v1;
+use quorate_pb::v1;
+
+use crate::Context;
+use crate::failure::Failure;
+use crate::output::{self, bytes};
+use crate::table::{Column, Screen, Text, render};
 
 const COLUMNS: [Column; 6] = [
     Column::new("MEMBER"),

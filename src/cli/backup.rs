@@ -19,17 +19,16 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use quorate_backup::Sites;
 use quorate_backup::keep::{self, Place};
+use quorate_backup::{Sites, daemon};
+use quorate_config::{Backup, BackupHost, Config, Secret};
+use quorate_host::small_file;
 
-use super::failure::Failure;
-use super::output::{self, Format, bytes};
-use super::progress::Progress;
-use super::ps::CONFIG;
-use super::resume::{self, ResumeArgs};
-use crate::backups;
-use crate::config::{Backup, BackupHost, Config, Secret};
-use crate::small_file;
+use crate::failure::Failure;
+use crate::output::{self, Format, bytes};
+use crate::progress::Progress;
+use crate::ps::CONFIG;
+use crate::resume::{self, ResumeArgs};
 
 /// How often progress is shown.
 const SHOW: Duration = Duration::from_millis(500);
@@ -153,8 +152,8 @@ impl File {
 
     /// Reads the configuration for a command that may use a single repository.
     pub(super) fn read_selected(&self) -> Result<Known, Failure> {
-        let usage = |error: crate::config::Error| Failure::Usage(error.to_string());
-        let of_secret = |problem: crate::config::Problem| Failure::Usage(problem.to_string());
+        let usage = |error: quorate_config::Error| Failure::Usage(error.to_string());
+        let of_secret = |problem: quorate_config::Problem| Failure::Usage(problem.to_string());
         let text = |path: &PathBuf| match small_file::read(path) {
             Ok(Some(text)) => Ok(text),
             Ok(None) => Err(Failure::Usage(format!("{}: there is no such file", path.display()))),
@@ -169,11 +168,11 @@ impl File {
             None => {
                 let node = Config::load(&self.config).map_err(usage)?;
                 let missing =
-                    || backups::Error::NoBackup { file: self.config.display().to_string() };
+                    || daemon::Error::NoBackup { file: self.config.display().to_string() };
                 let backup = node.backup.clone().ok_or_else(missing);
                 let backup = backup.map_err(|error| Failure::Usage(error.to_string()))?;
                 // Whoever has the key may have lost the secret.
-                let secrets = match crate::node::known_secrets(&node) {
+                let secrets = match quorate_config::known_secrets(&node) {
                     Err(_) if key.is_some() => Vec::new(),
                     known => known.map_err(of_secret)?,
                 };
@@ -190,7 +189,7 @@ impl File {
             return Err(Failure::Usage(format!("{file}: says nothing of the secret: {mend}")));
         }
         quorate_backup::spare_memory();
-        let sites = backups::sites(&backup).map_err(|error| Failure::Usage(error.to_string()))?;
+        let sites = daemon::sites(&backup).map_err(|error| Failure::Usage(error.to_string()))?;
         let select = |name: &String| {
             let index = sites.index_of(name);
             index.map_err(|error| Failure::Usage(format!("--repository {name}: {error}")))
@@ -245,7 +244,7 @@ impl Known {
 
     /// The members of this node. There are none where its secret is lost.
     fn members(&self) -> impl Iterator<Item = keep::Member> {
-        self.node.iter().flat_map(|node| backups::members(node).unwrap_or_default())
+        self.node.iter().flat_map(|node| daemon::members(node).unwrap_or_default())
     }
 
     /// Opens one of them, without writing to it.
@@ -316,7 +315,7 @@ fn member(known: &Known, cluster: Option<&str>) -> Result<keep::Member, Failure>
     let Some(node) = &known.node else {
         return Err(Failure::Usage("this machine has no node, so no member either".to_owned()));
     };
-    let members = backups::members(node).map_err(failed)?;
+    let members = daemon::members(node).map_err(failed)?;
     let mut meant = members.into_iter().filter(|m| cluster.is_none_or(|name| name == m.cluster));
     match (meant.next(), meant.next()) {
         (Some(member), None) => Ok(member),
@@ -333,7 +332,7 @@ async fn now(
 ) -> Result<(), Failure> {
     let member = member(known, cluster)?;
     let place = keep::place(&member, &known.sites).await.map_err(failed)?;
-    let (plan, progress) = (backups::plan(&known.backup), Arc::default());
+    let (plan, progress) = (daemon::plan(&known.backup), Arc::default());
     let taken = async {
         let summary = keep::take(&member, &place, &plan, fast, &progress).await.map_err(failed)?;
         let can_be_restored = keep::log_arrives(&place, &summary).await.map_err(failed)?;

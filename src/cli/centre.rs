@@ -13,38 +13,36 @@ use std::time::Duration;
 
 use clap::Args;
 use quorate_backup::base::Backups;
+use quorate_backup::daemon::configuration::Current;
+use quorate_backup::daemon::follow::{is_of, refill};
+use quorate_backup::daemon::promotion::FollowerPause;
+use quorate_backup::daemon::recover::{Order, Watched, recover};
+use quorate_backup::daemon::spool::is_in_use;
 use quorate_backup::keep::Place;
 use quorate_backup::log::{Reach, Shipper, Source};
 use quorate_backup::restore::{self, Target, find};
 use quorate_backup::{Keys, Owner, Sites};
+use quorate_config::{Config, Member};
+use quorate_pb::v1::{self, ClusterPhase};
+use quorate_postgres::adopt::end_of_checkpoint;
+use quorate_postgres::binaries::{Binaries, major_of};
+use quorate_postgres::controldata::{self, ClusterState, ControlData};
+use quorate_postgres::history;
+use quorate_postgres::os_user::OsUser;
+use quorate_postgres::standalone::{self, Settings};
+use quorate_types::{Epoch, Lsn, Timeline};
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
 use self::preflight::Configuration;
-use super::Context;
-use super::backup::{File, Known, failed, watched};
-use super::clusters::{send, send_adoption};
-use super::confirm::Consent;
-use super::failure::Failure;
-use super::in_place::member_of;
-use super::operate::{refuse_on, requested_by};
-use super::output;
-use super::restore::reach;
-use crate::backups::configuration::Current;
-use crate::backups::follow::{is_of, refill};
-use crate::backups::promotion::FollowerPause;
-use crate::backups::recover::{Order, Watched, recover};
-use crate::backups::spool::is_in_use;
-use crate::client;
-use crate::config::{Config, Member};
-use crate::domain::types::{Epoch, Lsn, Timeline};
-use crate::pb::v1::{self, ClusterPhase};
-use crate::postgres::adopt::end_of_checkpoint;
-use crate::postgres::binaries::{Binaries, major_of};
-use crate::postgres::controldata::{self, ClusterState, ControlData};
-use crate::postgres::history;
-use crate::postgres::os_user::OsUser;
-use crate::postgres::standalone::{self, Settings};
+use crate::backup::{File, Known, failed, watched};
+use crate::clusters::{send, send_adoption};
+use crate::confirm::Consent;
+use crate::failure::Failure;
+use crate::in_place::member_of;
+use crate::operate::{refuse_on, requested_by};
+use crate::restore::reach;
+use crate::{Context, output};
 
 /// Two promotions at the same time see each other after this time.
 const SETTLE: Duration = Duration::from_secs(2);
@@ -600,7 +598,8 @@ pub(super) async fn demote(mut context: Context, args: &DemoteArgs) -> Result<()
         specification: String::new(),
         requested_by: requested_by(),
     };
-    let call = |mut c: client::Connection, request| async move { c.create_cluster(request).await };
+    let call =
+        |mut c: quorate_client::Connection, request| async move { c.create_cluster(request).await };
     context.client.ask(false, &request, call).await?;
     let demoted = Demoted { cluster: cluster.clone(), token: token.map(|token| token.to_string()) };
     output::value(context.format, &demoted, || match &demoted.token {
@@ -691,9 +690,10 @@ async fn give_up(here: &Here<'_>, ours: &str) -> Result<Token, Failure> {
 
 #[cfg(test)]
 mod tests {
+    use quorate_domain::lineage::Lineage;
+    use quorate_types::{Epoch, WallMillis};
+
     use super::*;
-    use crate::domain::lineage::Lineage;
-    use crate::domain::types::{Epoch, WallMillis};
 
     #[test]
     fn a_token_says_how_much_log_is_wanted() {

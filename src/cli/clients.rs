@@ -1,10 +1,10 @@
 //! `hactl clients`: who is connected by proxies, who waits, and whose session cannot go on at another primary.
 
-use super::Context;
-use super::failure::Failure;
-use super::output;
-use super::table::{Column, Screen, Text, render};
-use crate::pb::v1;
+use quorate_pb::v1;
+
+use crate::failure::Failure;
+use crate::table::{Column, Screen, Text, render};
+use crate::{Context, output};
 
 /// So many sessions are named where a switchover is asked for.
 const NAMED_MAX: usize = 5;
@@ -37,7 +37,7 @@ pub(super) async fn run(mut context: Context) -> Result<(), Failure> {
     let cluster = context.cluster().await?;
     let request = v1::ListClientsRequest { cluster };
     let call =
-        |mut c: crate::client::Connection, request| async move { c.list_clients(request).await };
+        |mut c: quorate_client::Connection, request| async move { c.list_clients(request).await };
     let answer = context.client.ask(true, &request, call).await?;
     let clients = answer.clients.unwrap_or_default();
     output::value(context.format, &clients, || shown(&clients, Screen::stdout()))

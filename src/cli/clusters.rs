@@ -3,17 +3,14 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use quorate_pb::v1;
 
-use super::Context;
-use super::centre::{self, DemoteArgs, PromoteArgs};
-use super::config_file;
-use super::confirm::Consent;
-use super::failure::{Failure, REFUSED};
-use super::operate::{refuse_on, report_checks, requested_by};
-use super::output;
-use super::table::{Column, Screen, Text, render};
-use crate::client;
-use crate::pb::v1;
+use crate::centre::{self, DemoteArgs, PromoteArgs};
+use crate::confirm::Consent;
+use crate::failure::{Failure, REFUSED};
+use crate::operate::{refuse_on, report_checks, requested_by};
+use crate::table::{Column, Screen, Text, render};
+use crate::{Context, config_file, output};
 
 /// Commands of `hactl cluster`.
 #[derive(Debug, Subcommand)]
@@ -130,7 +127,8 @@ async fn create(mut context: Context, args: &CreateArgs) -> Result<(), Failure> 
         specification,
         requested_by: requested_by(),
     };
-    let call = |mut c: client::Connection, request| async move { c.create_cluster(request).await };
+    let call =
+        |mut c: quorate_client::Connection, request| async move { c.create_cluster(request).await };
     let answer = context.client.ask(false, &request, call).await?;
     output::value(context.format, &answer, || {
         format!(
@@ -223,8 +221,9 @@ fn adoption_text(answer: &v1::AdoptClusterResponse) -> String {
 pub(super) async fn send_adoption(
     context: &mut Context,
     request: &v1::AdoptClusterRequest,
-) -> Result<v1::AdoptClusterResponse, client::Error> {
-    let call = |mut c: client::Connection, request| async move { c.adopt_cluster(request).await };
+) -> Result<v1::AdoptClusterResponse, quorate_client::Error> {
+    let call =
+        |mut c: quorate_client::Connection, request| async move { c.adopt_cluster(request).await };
     context.client.ask(request.dry_run, request, call).await
 }
 
@@ -262,7 +261,8 @@ async fn remove(mut context: Context, args: &RemoveArgs) -> Result<(), Failure> 
 pub(super) async fn send(
     context: &mut Context,
     request: &v1::RemoveClusterRequest,
-) -> Result<v1::RemoveClusterResponse, client::Error> {
-    let call = |mut c: client::Connection, request| async move { c.remove_cluster(request).await };
+) -> Result<v1::RemoveClusterResponse, quorate_client::Error> {
+    let call =
+        |mut c: quorate_client::Connection, request| async move { c.remove_cluster(request).await };
     context.client.ask(request.dry_run, request, call).await
 }

@@ -8,18 +8,18 @@ use std::io::Write;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use quorate_pb::v1;
 use toml::Table;
 
-use super::Context;
-use super::config_document::{self as document, set, unset};
-use super::config_file::{parse, read, with_end_marker};
-use super::config_taken::taken;
-use super::confirm::Consent;
-use super::failure::Failure;
-use super::operate::requested_by;
-use super::output::{self, Format, time};
-use super::table::{Column, Screen, Text, render};
-use crate::pb::v1;
+use crate::Context;
+use crate::config_document::{self as document, set, unset};
+use crate::config_file::{parse, read, with_end_marker};
+use crate::config_taken::taken;
+use crate::confirm::Consent;
+use crate::failure::Failure;
+use crate::operate::requested_by;
+use crate::output::{self, Format, time};
+use crate::table::{Column, Screen, Text, render};
 
 /// Arguments of `hactl config`.
 #[derive(Debug, Args)]

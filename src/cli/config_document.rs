@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 use std::io;
 
+use quorate_api::convert;
+use quorate_domain::catalogue::distance;
+use quorate_domain::state::ClusterSpec;
+use quorate_pb::v1;
 use toml::{Table, Value};
 
-use super::failure::Failure;
-use crate::domain::catalogue::distance;
-use crate::domain::state::ClusterSpec;
-use crate::pb::v1;
-use crate::{config, convert};
+use crate::failure::Failure;
 
 /// So many letters may be wrong in a key that is recognised.
 const WRONG_MAX: usize = 2;
@@ -20,7 +20,7 @@ pub(super) fn of(answer: &v1::GetSpecResponse) -> Result<Table, Failure> {
     let spec = answer.spec.clone().ok_or_else(unusable)?;
     // What never changes is not part of a document.
     let spec = convert::spec_from(spec, &ClusterSpec::of(Vec::new())).map_err(|_| unusable())?;
-    Ok(config::document(&spec))
+    Ok(quorate_config::document(&spec))
 }
 
 /// The same as text.
@@ -38,7 +38,7 @@ pub(super) fn read(
     let name = cluster.parse().map_err(|_| unusable("no cluster"))?;
     let members = members.iter().map(|m| m.parse()).collect::<Result<BTreeSet<_>, _>>();
     let members = members.map_err(|_| unusable("a member without a valid name"))?;
-    let spec = config::specification(table, &name, &members).map_err(|problems| {
+    let spec = quorate_config::specification(table, &name, &members).map_err(|problems| {
         let told: Vec<String> = problems.iter().map(ToString::to_string).collect();
         Failure::Usage(told.join("\n       "))
     })?;
@@ -49,7 +49,7 @@ pub(super) fn read(
 /// and has no other place.
 fn full(key: &str) -> Result<String, Failure> {
     let key = key.trim();
-    let is_known = |key: &str| config::specification_keys().any(|known| known == key);
+    let is_known = |key: &str| quorate_config::specification_keys().any(|known| known == key);
     if let Some(name) = key.strip_prefix("parameters.").filter(|name| is_known(name)) {
         let message = format!("{name} is no parameter of PostgreSQL: leave out \"parameters.\"");
         return Err(Failure::Usage(message));
@@ -57,7 +57,7 @@ fn full(key: &str) -> Result<String, Failure> {
     if key.is_empty() || is_known(key.split_once('.').map_or(key, |(table, _)| table)) {
         return Ok(key.to_owned());
     }
-    match like(key, config::specification_keys()) {
+    match like(key, quorate_config::specification_keys()) {
         // PostgreSQL knows which settings it has, and says so.
         near if near.is_empty() => Ok(format!("parameters.{key}")),
         near => Err(Failure::Usage(format!("{key} is not a known key; did you mean {near}?"))),

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use toml::Table;
 
-use super::failure::Failure;
+use crate::failure::Failure;
 
 const DOCUMENT_BYTES_MAX: u64 = 1 << 20;
 const ANNOUNCEMENT: &str = "# A complete copy has the line \"end of configuration\".";

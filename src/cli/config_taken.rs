@@ -5,15 +5,13 @@
 
 use std::time::Duration;
 
+use quorate_pb::v1;
 use tokio::time::{Instant, sleep};
-
-use super::Context;
-use super::failure::Failure;
-use super::output;
-use super::progress::Progress;
-use crate::client;
-use crate::pb::v1;
 use v1::{MemberRole, Reachability};
+
+use crate::failure::Failure;
+use crate::progress::Progress;
+use crate::{Context, output};
 
 /// How often the members are looked at.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
@@ -47,7 +45,7 @@ pub(super) async fn taken(
         let verdict = match context.client.status(cluster).await {
             Ok(status) => status.clusters.first().map(|c| judge(c, revision)),
             // The leader of the moment may be gone: the next one knows.
-            Err(client::Error::NoLeader(_) | client::Error::Unreachable(_)) => None,
+            Err(quorate_client::Error::NoLeader(_) | quorate_client::Error::Unreachable(_)) => None,
             Err(error) => return Err(error.into()),
         };
         match verdict {

@@ -13,7 +13,7 @@ use std::io::{self, BufRead, IsTerminal, Write};
 
 use clap::Args;
 
-use super::failure::Failure;
+use crate::failure::Failure;
 
 /// The part of a command line that answers questions beforehand.
 #[derive(Debug, Clone, Copy, Default, Args)]

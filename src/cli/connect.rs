@@ -5,14 +5,13 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use quorate_config::Config;
+use quorate_host::small_file;
+use quorate_pb::v1;
 
-use super::Context;
-use super::failure::Failure;
-use super::output;
-use super::ps::CONFIG;
-use crate::config::Config;
-use crate::pb::v1;
-use crate::small_file;
+use crate::failure::Failure;
+use crate::ps::CONFIG;
+use crate::{Context, output};
 
 /// Seconds that libpq waits for one host before it tries the next: its own default is for ever.
 const CONNECT_TIMEOUT_S: u32 = 3;

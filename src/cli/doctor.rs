@@ -3,12 +3,11 @@
 use std::fmt::Write as _;
 
 use clap::Args;
+use quorate_pb::{text, v1};
 
-use super::Context;
-use super::failure::{Failure, PROBLEMS, WARNINGS};
-use super::leaderless::Led;
-use super::output;
-use crate::pb::{text, v1};
+use crate::failure::{Failure, PROBLEMS, WARNINGS};
+use crate::leaderless::Led;
+use crate::{Context, output};
 
 /// Arguments of `hactl doctor`.
 #[derive(Debug, Args)]

@@ -4,15 +4,14 @@ mod follow;
 mod track;
 
 use clap::Args;
+use quorate_pb::v1;
 use serde::Serialize;
 
-use super::failure::Failure;
-use super::output::{self, Format, time};
-use super::table::{Column, Screen, Text, render};
-use super::when::{When, when};
-use super::{Context, kinds};
-use crate::client;
-use crate::pb::v1;
+use crate::failure::Failure;
+use crate::output::{self, Format, time};
+use crate::table::{Column, Screen, Text, render};
+use crate::when::{When, when};
+use crate::{Context, kinds};
 use track::Track;
 
 /// Most events of a cluster that are kept.
@@ -128,7 +127,7 @@ async fn past(
         linearizable,
     };
     match ask(&mut context.client, request(true)).await {
-        Err(client::Error::NoLeader(_)) => {
+        Err(quorate_client::Error::NoLeader(_)) => {
             output::note("no leader answers: this is what one node knows, and may be old")?;
             Ok(ask(&mut context.client, request(false)).await?)
         }
@@ -137,9 +136,9 @@ async fn past(
 }
 
 async fn ask(
-    client: &mut client::Client,
+    client: &mut quorate_client::Client,
     request: v1::HistoryRequest,
-) -> Result<v1::HistoryResponse, client::Error> {
+) -> Result<v1::HistoryResponse, quorate_client::Error> {
     client
         .read(|mut c| {
             let request = request.clone();

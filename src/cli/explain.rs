@@ -1,10 +1,10 @@
 //! `hactl explain`: what the leader waits for, and why.
 
-use super::Context;
-use super::failure::Failure;
-use super::leaderless::{self, Led};
-use super::output;
-use crate::pb::v1;
+use quorate_pb::v1;
+
+use crate::failure::Failure;
+use crate::leaderless::{self, Led};
+use crate::{Context, output};
 
 pub(super) async fn run(mut context: Context) -> Result<(), Failure> {
     let cluster = match context.cluster().await {

@@ -2,8 +2,7 @@
 
 use std::io;
 
-use super::output;
-use crate::client;
+use crate::output;
 
 /// Why a command did not succeed.
 #[derive(Debug)]
@@ -18,7 +17,7 @@ pub(super) enum Failure {
         hint: String,
     },
     /// The control plane was asked, and this came of it.
-    Client(client::Error),
+    Client(quorate_client::Error),
     /// There is no leader to ask; with which controllers do not answer.
     Leaderless(String),
     /// What was printed says it all; only the exit code is missing.
@@ -80,21 +79,21 @@ impl Failure {
         match self {
             Failure::Usage(_)
             | Failure::NobodyToAsk
-            | Failure::Client(client::Error::BadEndpoint { .. }) => USAGE,
+            | Failure::Client(quorate_client::Error::BadEndpoint { .. }) => USAGE,
             Failure::Leaderless(_)
-            | Failure::Client(client::Error::Unreachable(_) | client::Error::NoLeader(_)) => {
-                UNREACHABLE
-            }
-            Failure::Client(client::Error::UnknownOutcome { .. })
+            | Failure::Client(
+                quorate_client::Error::Unreachable(_) | quorate_client::Error::NoLeader(_),
+            ) => UNREACHABLE,
+            Failure::Client(quorate_client::Error::UnknownOutcome { .. })
             | Failure::StillRunning(_)
             | Failure::Unsettled { .. }
             | Failure::Interrupted(_) => UNKNOWN,
-            Failure::Client(client::Error::Refused(r))
+            Failure::Client(quorate_client::Error::Refused(r))
                 if r.code == tonic::Code::InvalidArgument =>
             {
                 USAGE
             }
-            Failure::Client(client::Error::Refused(_)) | Failure::Refused { .. } => REFUSED,
+            Failure::Client(quorate_client::Error::Refused(_)) | Failure::Refused { .. } => REFUSED,
             Failure::Said(code) => *code,
             // Whoever read the output has enough of it.
             Failure::Io(e) if e.kind() == io::ErrorKind::BrokenPipe => DONE,
@@ -154,7 +153,7 @@ impl Failure {
                 &format!("operation {id} has not ended in time"),
                 &format!("it goes on; {}, or give a longer --timeout", look(*id)),
             ),
-            Failure::Client(client::Error::Refused(refusal)) => refusal_lines(refusal),
+            Failure::Client(quorate_client::Error::Refused(refusal)) => refusal_lines(refusal),
             Failure::Client(error) => with_hint(&error.to_string(), client_hint(error)),
         }
     }
@@ -165,24 +164,24 @@ fn look(id: u64) -> String {
     format!("see `hactl operation show {id}`, wait again by `hactl operation wait {id}`")
 }
 
-fn client_hint(error: &client::Error) -> &'static str {
+fn client_hint(error: &quorate_client::Error) -> &'static str {
     match error {
-        client::Error::Unreachable(_) => {
+        quorate_client::Error::Unreachable(_) => {
             "is hanode running? Name its nodes with --endpoint, with HACTL_ENDPOINTS, or as \
              `endpoints` in ~/.config/quorate/hactl.toml"
         }
-        client::Error::NoLeader(_) => {
+        quorate_client::Error::NoLeader(_) => {
             "more than half of the controllers must run and reach each other; \
              `hactl status` shows what is known"
         }
-        client::Error::UnknownOutcome { .. } => {
+        quorate_client::Error::UnknownOutcome { .. } => {
             "it may happen yet: see `hactl history` before trying again"
         }
-        client::Error::BadEndpoint { .. } | client::Error::Refused(_) => "",
+        quorate_client::Error::BadEndpoint { .. } | quorate_client::Error::Refused(_) => "",
     }
 }
 
-fn refusal_lines(refusal: &client::Refusal) -> Vec<String> {
+fn refusal_lines(refusal: &quorate_client::Refusal) -> Vec<String> {
     if refusal.code == tonic::Code::Unimplemented {
         return vec![
             format!(
@@ -211,8 +210,8 @@ fn refusal_lines(refusal: &client::Refusal) -> Vec<String> {
     lines
 }
 
-impl From<client::Error> for Failure {
-    fn from(error: client::Error) -> Self {
+impl From<quorate_client::Error> for Failure {
+    fn from(error: quorate_client::Error) -> Self {
         Failure::Client(error)
     }
 }
@@ -225,8 +224,9 @@ impl From<io::Error> for Failure {
 
 #[cfg(test)]
 mod tests {
+    use quorate_pb::v1::ErrorInfo;
+
     use super::*;
-    use crate::pb::v1::ErrorInfo;
 
     #[test]
     fn refusals_show_rule_and_hint() {
@@ -236,13 +236,13 @@ mod tests {
             hint: "look again".to_owned(),
             ..Default::default()
         };
-        let refusal = client::Refusal {
+        let refusal = quorate_client::Refusal {
             endpoint: "a:1".to_owned(),
             code: tonic::Code::Aborted,
             message: String::new(),
             infos: vec![info],
         };
-        let failure = Failure::Client(client::Error::Refused(refusal));
+        let failure = Failure::Client(quorate_client::Error::Refused(refusal));
         assert_eq!(failure.exit_code(), REFUSED);
         let want =
             ["error: the cluster is at epoch 4", "  rule: epoch.current", "  hint: look again"];
@@ -253,8 +253,8 @@ mod tests {
     fn exit_codes() {
         let io = |kind| Failure::Io(io::Error::from(kind));
         assert_eq!(Failure::Usage(String::new()).exit_code(), 2);
-        assert_eq!(Failure::from(client::Error::Unreachable(vec![])).exit_code(), 3);
-        let unknown = client::Error::UnknownOutcome { why: String::new() };
+        assert_eq!(Failure::from(quorate_client::Error::Unreachable(vec![])).exit_code(), 3);
+        let unknown = quorate_client::Error::UnknownOutcome { why: String::new() };
         assert_eq!(Failure::from(unknown).exit_code(), 4);
         assert_eq!(Failure::StillRunning(1).exit_code(), 4);
         assert_eq!(io(io::ErrorKind::BrokenPipe).exit_code(), 0);

@@ -6,14 +6,13 @@
 use std::time::Duration;
 
 use clap::Args;
+use quorate_pb::v1;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::Context;
-use super::failure::Failure;
-use super::operation::{one, what};
-use super::output;
-use super::progress::Progress;
-use crate::pb::v1;
+use crate::failure::Failure;
+use crate::operation::{one, what};
+use crate::progress::Progress;
+use crate::{Context, output};
 
 /// How often the clock of the line moves.
 const TICK: Duration = Duration::from_millis(100);

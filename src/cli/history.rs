@@ -1,14 +1,13 @@
 //! `hactl history`: what happened to a cluster.
 
 use clap::Args;
+use quorate_pb::v1;
 
-use super::Context;
-use super::failure::Failure;
-use super::leaderless::Led;
-use super::output::{self, Format, time};
-use super::table::{Column, Screen, Text, render};
-use crate::client;
-use crate::pb::v1;
+use crate::Context;
+use crate::failure::Failure;
+use crate::leaderless::Led;
+use crate::output::{self, Format, time};
+use crate::table::{Column, Screen, Text, render};
 
 /// Arguments of `hactl history`.
 #[derive(Debug, Args)]
@@ -98,7 +97,7 @@ async fn follow(mut context: Context, cluster: String, mut last: u64) -> Result<
             .await;
         let mut stream = match opened {
             Ok(stream) => stream,
-            Err(client::Error::NoLeader(_)) => continue,
+            Err(quorate_client::Error::NoLeader(_)) => continue,
             Err(error) => return Err(error.into()),
         };
         while let Ok(Some(message)) = stream.message().await {

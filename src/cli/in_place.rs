@@ -5,25 +5,23 @@
 
 use clap::Args;
 use quorate_backup::restore::{Target, tablespaces};
+use quorate_config::Member;
+use quorate_host::clock::{BootClock, Clock as _};
+use quorate_host::disk::space;
+use quorate_pb::v1;
+use quorate_postgres::binaries::{Binaries, major_of};
+use quorate_postgres::layout::Layout;
+use quorate_postgres::os_user::OsUser;
+use quorate_postgres::{controldata, files};
 use serde::Serialize;
 
-use super::Context;
-use super::backup::{Known, failed};
-use super::confirm::Consent;
-use super::failure::Failure;
-use super::follow::{Wait, finish};
-use super::operate::{refuse_on, report, requested_by};
-use super::output;
-use super::restore::{Chosen, Destination, Finish, RestoreArgs, fill, wanted};
-use crate::clock::{BootClock, Clock as _};
-use crate::config::Member;
-use crate::disk::space;
-use crate::pb::v1;
-use crate::postgres::binaries::{Binaries, major_of};
-use crate::postgres::controldata;
-use crate::postgres::files;
-use crate::postgres::layout::Layout;
-use crate::postgres::os_user::OsUser;
+use crate::backup::{Known, failed};
+use crate::confirm::Consent;
+use crate::failure::Failure;
+use crate::follow::{Wait, finish};
+use crate::operate::{refuse_on, report, requested_by};
+use crate::restore::{Chosen, Destination, Finish, RestoreArgs, fill, wanted};
+use crate::{Context, output};
 
 /// What is taken to be read and written in a second, for a word of how long it takes.
 const BYTES_PER_SECOND: u64 = 100 << 20;

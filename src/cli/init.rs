@@ -11,12 +11,11 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use clap::Args;
+use quorate_config::{Address, Config};
+use quorate_types::NodeName;
 
-use super::confirm;
-use super::failure::Failure;
-use super::output;
-use crate::config::{Address, Config};
-use crate::domain::types::NodeName;
+use crate::failure::Failure;
+use crate::{confirm, output};
 
 /// Random bytes of the secret: 64 hexadecimal digits.
 const SECRET_BYTES: usize = 32;
@@ -345,7 +344,7 @@ mod tests {
         run(&args).unwrap();
         let secret = fs::read_to_string(out.join("n1/secret")).unwrap();
         assert_eq!(secret, fs::read_to_string(out.join("n2/secret")).unwrap());
-        assert!(crate::config::Secret::new(&secret).is_some());
+        assert!(quorate_config::Secret::new(&secret).is_some());
         assert_eq!(fs::metadata(out.join("n1/secret")).unwrap().mode() & 0o777, 0o600);
         assert!(run(&args).is_err(), "a secret that may be in use is never replaced");
     }

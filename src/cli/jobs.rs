@@ -3,16 +3,14 @@
 use std::time::Duration;
 
 use clap::Args;
+use quorate_pb::v1;
 
-use super::Context;
-use super::confirm::Consent;
-use super::failure::Failure;
-use super::follow::{Wait, finish};
-use super::operate::{refuse_on, report, requested_by, unlogged_warning};
-use super::operation::one;
-use super::output;
-use super::when;
-use crate::pb::v1;
+use crate::confirm::Consent;
+use crate::failure::Failure;
+use crate::follow::{Wait, finish};
+use crate::operate::{refuse_on, report, requested_by, unlogged_warning};
+use crate::operation::one;
+use crate::{Context, output, when};
 
 /// Arguments of `hactl restart`.
 #[derive(Debug, Args)]

@@ -2,8 +2,7 @@
 
 use prost::Message as _;
 use prost_types::FileDescriptorSet;
-
-use crate::pb::{DESCRIPTORS, v1};
+use quorate_pb::{DESCRIPTORS, v1};
 
 /// The kind of an event, such as "alarm-raised"; "unknown" for one that this version does not know.
 pub(super) fn of(event: &v1::Event) -> String {

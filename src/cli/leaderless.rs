@@ -7,14 +7,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use quorate_client::{Client, NO_ANSWER, beyond, node_of};
+use quorate_pb::v1;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::Context;
-use super::failure::{Failure, UNREACHABLE};
-use super::output;
-use crate::client::{self, Client, NO_ANSWER, beyond, node_of};
-use crate::pb::v1;
+use crate::failure::{Failure, UNREACHABLE};
+use crate::{Context, output};
 
 /// How long an answer of the leader is waited for before the controllers are asked for one.
 const GRACE: Duration = Duration::from_millis(700);
@@ -54,7 +53,7 @@ struct Asked {
 /// Waits for an answer of the leader as long as there is one.
 pub(super) async fn led<T>(
     client: &Client,
-    answer: impl Future<Output = Result<T, client::Error>>,
+    answer: impl Future<Output = Result<T, quorate_client::Error>>,
 ) -> Result<Led<T>, Failure> {
     let begun = Instant::now();
     let mut answer = std::pin::pin!(answer);
@@ -67,7 +66,7 @@ pub(super) async fn led<T>(
             biased;
             answer = &mut answer => return match answer {
                 Ok(answer) => Ok(Led::Answer(answer)),
-                Err(client::Error::NoLeader(_)) => Ok(Led::Leaderless(look(client).await)),
+                Err(quorate_client::Error::NoLeader(_)) => Ok(Led::Leaderless(look(client).await)),
                 Err(error) => Err(error.into()),
             },
             outlook = looked => {
@@ -131,7 +130,7 @@ async fn look(client: &Client) -> Outlook {
 async fn ask(mut client: Client) -> Result<v1::Status, String> {
     match client.status_of_any("").await {
         Ok(status) => Ok(status),
-        Err(client::Error::Unreachable(silences)) => {
+        Err(quorate_client::Error::Unreachable(silences)) => {
             Err(silences.into_iter().next().map_or_else(String::new, |s| s.why))
         }
         Err(error) => Err(error.to_string()),

@@ -61,9 +61,9 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, CommandFactory, Parser, Subcommand};
+use quorate_client::Client;
+use quorate_pb::v1;
 
-use crate::client::{self, Client};
-use crate::pb::v1;
 use failure::Failure;
 use leaderless::{Led, Outlook};
 use output::{Colour, Format};
@@ -266,7 +266,7 @@ impl Context {
     /// Asks the leader something that changes nothing, or says within two seconds that there is none.
     async fn ask_leader<T, F, Fut>(&mut self, call: F) -> Result<Led<T>, Failure>
     where
-        F: FnMut(client::Connection) -> Fut,
+        F: FnMut(quorate_client::Connection) -> Fut,
         Fut: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     {
         // It may have been found out a moment ago that there is none.
@@ -281,7 +281,7 @@ impl Context {
 /// Runs `hactl` with the arguments of this process.
 pub fn main() -> ExitCode {
     let arguments: Vec<_> = std::env::args_os().skip(1).collect();
-    if let Some(code) = crate::backups::fetch::asked(&arguments) {
+    if let Some(code) = quorate_backup::daemon::fetch::asked(&arguments) {
         return code;
     }
     let cli = Cli::parse();

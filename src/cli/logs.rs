@@ -5,15 +5,15 @@ mod read;
 use std::collections::BTreeSet;
 
 use clap::{Args, ValueEnum};
+use quorate_pb::v1;
 use serde::Serialize;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 
-use super::Context;
-use super::failure::Failure;
-use super::output::{self, Format};
-use super::when::{When, when};
-use crate::pb::v1;
+use crate::Context;
+use crate::failure::Failure;
+use crate::output::{self, Format};
+use crate::when::{When, when};
 pub(super) use read::all;
 use read::{Reader, Said};
 

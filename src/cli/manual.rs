@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Command};
 use clap_complete::Shell;
 
-use super::failure::{EXIT_CODES, Failure};
+use crate::failure::{EXIT_CODES, Failure};
 
 /// Arguments of `completion`.
 #[derive(Debug, Args)]
@@ -81,7 +81,7 @@ mod tests {
     use clap::CommandFactory;
 
     use super::*;
-    use crate::cli::Cli;
+    use crate::Cli;
 
     #[test]
     fn every_command_has_a_page_and_every_shell_its_completions() {

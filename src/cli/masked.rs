@@ -1,8 +1,7 @@
 //! Values that may hold a secret, left out of what is shown.
 
+use quorate_domain::specification::{may_be_secret, without_options};
 use serde_json::Value;
-
-use crate::domain::specification::{may_be_secret, without_options};
 
 /// Stands in the place of a value where an option shows it.
 pub(super) const HIDDEN: &str = "(not shown; see --secrets)";

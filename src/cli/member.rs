@@ -1,16 +1,15 @@
 //! `hactl member`: who belongs to a cluster.
 
 use clap::{Args, Subcommand};
+use quorate_pb::{text, v1};
 use tokio::time::{Duration, Instant, sleep};
 
-use super::Context;
-use super::confirm::Consent;
-use super::failure::Failure;
-use super::operate::{refuse_on, report_checks, requested_by};
-use super::output::{self, Format};
-use super::table::{Column, Screen, Text, render};
-use crate::client;
-use crate::pb::{text, v1};
+use crate::Context;
+use crate::confirm::Consent;
+use crate::failure::Failure;
+use crate::operate::{refuse_on, report_checks, requested_by};
+use crate::output::{self, Format};
+use crate::table::{Column, Screen, Text, render};
 
 /// How often the status is looked at while a member leaves.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
@@ -173,7 +172,7 @@ async fn follow(context: &mut Context, cluster: &str, member: &str) -> Result<()
                     Some(_) => {}
                 }
             }
-            Err(client::Error::NoLeader(_) | client::Error::Unreachable(_)) => {}
+            Err(quorate_client::Error::NoLeader(_) | quorate_client::Error::Unreachable(_)) => {}
             Err(error) => return Err(error.into()),
         }
         if Instant::now() >= end {

@@ -7,17 +7,16 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand, ValueEnum};
+use quorate_config::{JoinFile, JoiningNode, Learned, Secret};
+use quorate_pb::v1;
 
-use super::Context;
-use super::confirm::Consent;
-use super::failure::Failure;
-use super::leaderless::Led;
-use super::operate::requested_by;
-use super::output::{self, Format, age, time};
-use super::table::{Column, Screen, Text, Tone, render};
-use crate::client;
-use crate::config::{JoinFile, JoiningNode, Learned, Secret};
-use crate::pb::v1;
+use crate::Context;
+use crate::confirm::Consent;
+use crate::failure::Failure;
+use crate::leaderless::Led;
+use crate::operate::requested_by;
+use crate::output::{self, Format, age, time};
+use crate::table::{Column, Screen, Text, Tone, render};
 
 /// Where the secret is looked for by default, as in the example configuration.
 const SECRET_FILE: &str = "/etc/quorate/secret";
@@ -124,8 +123,9 @@ pub(super) async fn run(context: Context, args: &NodeArgs) -> Result<(), Failure
 
 /// The nodes, as the leader knows them.
 async fn nodes(context: &mut Context) -> Result<v1::ListNodesResponse, Failure> {
-    let call =
-        |mut c: client::Connection| async move { c.list_nodes(v1::ListNodesRequest {}).await };
+    let call = |mut c: quorate_client::Connection| async move {
+        c.list_nodes(v1::ListNodesRequest {}).await
+    };
     match context.ask_leader(call).await? {
         Led::Answer(answer) => Ok(answer),
         Led::Leaderless(outlook) => Err(Failure::Leaderless(outlook.missing())),
@@ -296,7 +296,8 @@ async fn remove(mut context: Context, args: &RemoveArgs) -> Result<(), Failure> 
         match context.client.list_nodes().await {
             Ok(nodes) if nodes.nodes.iter().all(|n| n.id != answer.id) => break,
             // The one that goes may have led: somebody else is asked then.
-            Ok(_) | Err(client::Error::NoLeader(_) | client::Error::Unreachable(_)) => {}
+            Ok(_)
+            | Err(quorate_client::Error::NoLeader(_) | quorate_client::Error::Unreachable(_)) => {}
             Err(error) => return Err(error.into()),
         }
         if Instant::now() >= end {

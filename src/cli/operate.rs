@@ -3,17 +3,16 @@
 use std::time::Duration;
 
 use clap::Args;
+use quorate_pb::v1;
 use tokio::time::{Instant, sleep};
 
-use super::Context;
-use super::clients::disturbed;
-use super::confirm::Consent;
-use super::failure::{Failure, REFUSED};
-use super::follow::{Wait, finish};
-use super::output::{self, Format};
-use super::progress::Progress;
-use super::when;
-use crate::pb::v1;
+use crate::clients::disturbed;
+use crate::confirm::Consent;
+use crate::failure::{Failure, REFUSED};
+use crate::follow::{Wait, finish};
+use crate::output::{self, Format};
+use crate::progress::Progress;
+use crate::{Context, when};
 
 /// How long the slots that clients use are waited for, and how often they are looked at. PostgreSQL
 /// copies a logical one within half a minute.

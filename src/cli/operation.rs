@@ -1,14 +1,14 @@
 //! `hactl operation`: what was asked for, how far it is, and how it ended.
 
 use clap::{Args, Subcommand};
+use quorate_pb::{text, v1};
 
-use super::Context;
-use super::failure::Failure;
-use super::follow::{Wait, finish};
-use super::operate::requested_by;
-use super::output::{self, time};
-use super::table::{Column, Screen, Text, Tone, render};
-use crate::pb::{text, v1};
+use crate::Context;
+use crate::failure::Failure;
+use crate::follow::{Wait, finish};
+use crate::operate::requested_by;
+use crate::output::{self, time};
+use crate::table::{Column, Screen, Text, Tone, render};
 
 /// Arguments of `hactl operation`.
 #[derive(Debug, Args)]

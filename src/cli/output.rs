@@ -5,10 +5,10 @@ use std::os::fd::AsFd;
 use std::sync::OnceLock;
 
 use clap::ValueEnum;
+use quorate_types::calendar;
 use serde::Serialize;
 
-use super::failure::Failure;
-use crate::domain::calendar;
+use crate::failure::Failure;
 
 /// Form of the output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]

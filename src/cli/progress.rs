@@ -4,7 +4,7 @@
 //! one line for each change, so that a log of it can be read. It goes to standard error, and is
 //! left out where the output is for programs.
 //!
-//! A verb that starts an operation calls [`super::follow::finish`], which does all of this. A verb
+//! A verb that starts an operation calls [`crate::follow::finish`], which does all of this. A verb
 //! that waits for something else makes a [`Progress`], calls [`Progress::show`] whenever it knows
 //! more, and drops it before it prints its result.
 
@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::output::{self, Format};
+use crate::output::{self, Format};
 
 /// After how long a line is written again that was written before.
 const AGAIN: Duration = Duration::from_secs(60);

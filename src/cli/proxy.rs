@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use quorate_client::Connection;
+use quorate_pb::v1::{self, ProxyAction, ProxyOutcome};
 
-use super::confirm::Consent;
-use super::failure::{Failure, REFUSED, UNKNOWN};
-use super::proxy_tables::counted;
-use super::table::Screen;
-use super::{Context, output, proxy_tables};
-use crate::client::Connection;
-use crate::pb::v1::{self, ProxyAction, ProxyOutcome};
+use crate::confirm::Consent;
+use crate::failure::{Failure, REFUSED, UNKNOWN};
+use crate::proxy_tables::{self, counted};
+use crate::table::Screen;
+use crate::{Context, output};
 
 /// Time that the leader may need in addition to the command's own wait.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(15);
@@ -275,7 +275,7 @@ mod tests {
     use clap::Parser as _;
 
     use super::*;
-    use crate::cli::{Cli, Command};
+    use crate::{Cli, Command};
 
     fn parse(arguments: &[&str]) -> Option<v1::ProxyCommand> {
         let cli = Cli::try_parse_from([&["hactl", "proxy"], arguments].concat()).ok()?;

@@ -1,8 +1,9 @@
 //! The tables of `hactl proxy`.
 
-use super::output;
-use super::table::{Column, Screen, Text, render};
-use crate::pb::v1::{self, ProxyAction, ProxyOutcome};
+use quorate_pb::v1::{self, ProxyAction, ProxyOutcome};
+
+use crate::output;
+use crate::table::{Column, Screen, Text, render};
 
 const POOLS: [Column; 13] = [
     Column::new("PROXY"),

@@ -8,12 +8,12 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use clap::Args;
+use quorate_config::Config;
 use serde::{Deserialize, Serialize};
 
-use super::failure::Failure;
-use super::output::{self, Format};
-use super::table::{Column, Screen, Text, render};
-use crate::config::Config;
+use crate::failure::Failure;
+use crate::output::{self, Format};
+use crate::table::{Column, Screen, Text, render};
 
 /// Where the packages put hanode's configuration.
 pub(super) const CONFIG: &str = "/etc/quorate/hanode.toml";

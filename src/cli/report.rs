@@ -8,13 +8,13 @@ mod timeline;
 use std::path::PathBuf;
 
 use clap::Args;
+use quorate_host::clock::{BootClock, Clock as _};
 use serde::Serialize;
 
-use super::Context;
-use super::failure::Failure;
-use super::output::{self, bytes, time};
-use super::when::{When, when};
-use crate::clock::{BootClock, Clock as _};
+use crate::Context;
+use crate::failure::Failure;
+use crate::output::{self, bytes, time};
+use crate::when::{When, when};
 use archive::Archive;
 
 /// How far logs go back where nothing else is asked for.

@@ -6,16 +6,16 @@ use std::io::{self, BufRead as _, IsTerminal as _, Write as _};
 use std::path::PathBuf;
 
 use clap::Args;
+use quorate_host::clock::{BootClock, Clock as _};
+use quorate_raft::offline;
+use quorate_store::rescue::file::{self, Saved};
+use quorate_store::rescue::place::{Place, PlaceError};
+use quorate_store::rescue::receipt::Receipt;
+use quorate_store::rescue::recover::{self, Plan, Refusal, Statement};
 
-use super::failure::Failure;
-use super::operate::requested_by;
-use super::output::{self, Format, time};
-use crate::clock::{BootClock, Clock as _};
-use crate::raft::offline;
-use crate::rescue::file::{self, Saved};
-use crate::rescue::place::{Place, PlaceError};
-use crate::rescue::receipt::Receipt;
-use crate::rescue::recover::{self, Plan, Refusal, Statement};
+use crate::failure::Failure;
+use crate::operate::requested_by;
+use crate::output::{self, Format, time};
 
 /// What is said of the other controllers.
 #[derive(Debug, Args)]
@@ -175,10 +175,7 @@ pub(super) fn retire(args: &RetireArgs, format: Format) -> Result<(), Failure> {
 }
 
 /// A store's contents as a snapshot.
-pub(super) fn saved_of(
-    contents: &offline::Contents,
-    at: crate::domain::types::WallMillis,
-) -> Saved {
+pub(super) fn saved_of(contents: &offline::Contents, at: quorate_types::WallMillis) -> Saved {
     let voters = contents.voters.iter().flatten();
     let controller = |id: &u64| {
         let peer = contents.nodes.get(id).cloned().unwrap_or_default();

@@ -7,27 +7,26 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use quorate_backup::base::Progress as Bytes;
+use quorate_backup::daemon::configuration;
+use quorate_backup::daemon::paused::Paused;
+use quorate_backup::daemon::recover::{Order, Watched, halt, pause, quote, recover};
 use quorate_backup::keep::{self, Catalog, Place, RestorePlan};
 use quorate_backup::log::{self, DamageStop, Reach};
 use quorate_backup::restore::{self, Target, WallMicros};
+use quorate_client::Client;
+use quorate_postgres::binaries::Binaries;
+use quorate_postgres::os_user::OsUser;
+use quorate_postgres::restored::Elsewhere;
+use quorate_postgres::standalone::{self, Settings};
+use quorate_postgres::{controldata, history};
+use quorate_types::{Lsn, Timeline, WallMillis};
 use serde::Serialize;
 
-use super::backup::{File, Known, failed, files, is_of_member, watched};
-use super::failure::Failure;
-use super::in_place::InPlaceArgs;
-use super::output::{self, Format};
-use super::when;
-use crate::backups::configuration;
-use crate::backups::paused::Paused;
-use crate::backups::recover::{Order, Watched, halt, pause, quote, recover};
-use crate::client::Client;
-use crate::domain::types::{Lsn, Timeline, WallMillis};
-use crate::postgres::binaries::Binaries;
-use crate::postgres::controldata;
-use crate::postgres::history;
-use crate::postgres::os_user::OsUser;
-use crate::postgres::restored::Elsewhere;
-use crate::postgres::standalone::{self, Settings};
+use crate::backup::{File, Known, failed, files, is_of_member, watched};
+use crate::failure::Failure;
+use crate::in_place::InPlaceArgs;
+use crate::output::{self, Format};
+use crate::when;
 
 /// Longest wait for the control plane, which a restore can do without.
 const ANSWER: Duration = Duration::from_secs(10);
@@ -370,7 +369,7 @@ impl Chosen {
 
 /// Until when the sites have everything, as `hactl status` says on this node.
 async fn sent_until(known: &Known, (cluster, system): (&str, &str)) -> Option<WallMillis> {
-    let endpoints = crate::backups::endpoints(known.node.as_ref()?);
+    let endpoints = quorate_backup::daemon::endpoints(known.node.as_ref()?);
     let status = Client::new(&endpoints, ANSWER).ok()?.status(cluster).await.ok()?;
     let cluster = status.clusters.iter().find(|cluster| cluster.system_id == system)?;
     cluster.backups.as_ref()?.until_unix_ms.map(WallMillis)

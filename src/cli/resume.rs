@@ -9,20 +9,20 @@ use std::time::Duration;
 use clap::Args;
 use quorate_backup::keep::Place;
 use quorate_backup::{Keys, Owner, log};
+use quorate_config::{Config, Member};
+use quorate_postgres::binaries::{Binaries, major_of};
+use quorate_postgres::controldata;
+use quorate_postgres::history::{self, History};
+use quorate_postgres::os_user::OsUser;
+use quorate_postgres::sql::Session;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
-use super::backup::{Known, failed};
-use super::confirm::Consent;
-use super::failure::Failure;
-use super::in_place::member_of;
-use super::output::{self, Format};
-use crate::config::{Config, Member};
-use crate::postgres::binaries::{Binaries, major_of};
-use crate::postgres::controldata;
-use crate::postgres::history::{self, History};
-use crate::postgres::os_user::OsUser;
-use crate::postgres::sql::Session;
+use crate::backup::{Known, failed};
+use crate::confirm::Consent;
+use crate::failure::Failure;
+use crate::in_place::member_of;
+use crate::output::{self, Format};
 
 /// How long an adoption that has just begun may take until the member runs.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -66,7 +66,7 @@ pub(super) async fn run(
         let text = format!("member {} follows another data centre", own.name);
         return Err(Failure::refused(text, "use `hactl cluster promote`"));
     }
-    let secrets = crate::node::known_secrets(node).map_err(failed)?;
+    let secrets = quorate_config::known_secrets(node).map_err(failed)?;
     let secrets: Vec<_> = secrets.iter().map(|secret| secret.expose().as_bytes()).collect();
     let (cluster, (system, history)) = (own.cluster.to_string(), data_of(own).await?);
     let sites = known.sites.below(&format!("{cluster}/{system}"));
@@ -113,7 +113,7 @@ pub(super) async fn run(
 
 /// Refuses data that does not run as a cluster. It could not back itself up, and the previous owner no longer could.
 async fn wait_until_running(node: &Config, own: &Member, timeout: Duration) -> Result<(), Failure> {
-    let members = crate::backups::members(node).map_err(failed)?;
+    let members = quorate_backup::daemon::members(node).map_err(failed)?;
     let is_own = |m: &quorate_backup::keep::Member| m.data == own.data_dir;
     let member =
         members.into_iter().find(is_own).ok_or_else(|| failed("this node has no such member"))?;

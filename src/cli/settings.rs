@@ -5,11 +5,11 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use quorate_client::{Holder, SOCKET};
 use serde::Deserialize;
 
-use super::failure::Failure;
-use super::when;
-use crate::client::{Holder, SOCKET};
+use crate::failure::Failure;
+use crate::when;
 
 /// Who is asked where nothing says otherwise.
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:7401";
@@ -35,7 +35,7 @@ pub(super) struct File {
 impl File {
     /// Reads the first file that exists; without one, nothing is set.
     pub(super) fn find() -> Result<File, Failure> {
-        Self::first_of(&super::settings_files())
+        Self::first_of(&crate::settings_files())
     }
 
     /// What is shown to nodes, where there is a key.

@@ -4,21 +4,20 @@ use std::io;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use quorate_domain::generation::Generation;
+use quorate_host::clock::{BootClock, Clock as _};
+use quorate_pb::v1;
+use quorate_raft::offline;
+use quorate_raft::wire::StoreId;
+use quorate_store::rescue::file::{self, Controller, Saved};
+use quorate_store::rescue::place::Place;
+use quorate_store::rescue::restore;
 use serde::Serialize;
 
-use super::Context;
-use super::failure::Failure;
-use super::masked;
-use super::output::{self, Format, bytes, time};
-use super::rescue::{Others, failed, place_failed, refused, saved_of};
-use crate::clock::{BootClock, Clock as _};
-use crate::domain::generation::Generation;
-use crate::pb::v1;
-use crate::raft::offline;
-use crate::raft::wire::StoreId;
-use crate::rescue::file::{self, Controller, Saved};
-use crate::rescue::place::Place;
-use crate::rescue::restore;
+use crate::failure::Failure;
+use crate::output::{self, Format, bytes, time};
+use crate::rescue::{Others, failed, place_failed, refused, saved_of};
+use crate::{Context, masked};
 
 /// What to do with a snapshot.
 #[derive(Debug, Subcommand)]

@@ -1,16 +1,15 @@
 //! `hactl status`: everything at a glance.
 
 use clap::Args;
-
-use super::Context;
-use super::failure::{Failure, UNREACHABLE};
-use super::operation::one;
-use super::output::{self, Format, age, bytes, time};
-use super::table::{Column, Screen, Text, Tone, render};
-use super::topology::{label, tree};
-use crate::client;
-use crate::pb::{text, v1};
+use quorate_pb::{text, v1};
 use v1::{MemberRole, Reachability};
+
+use crate::Context;
+use crate::failure::{Failure, UNREACHABLE};
+use crate::operation::one;
+use crate::output::{self, Format, age, bytes, time};
+use crate::table::{Column, Screen, Text, Tone, render};
+use crate::topology::{label, tree};
 
 /// Arguments of `hactl status`.
 #[derive(Debug, Args)]
@@ -57,7 +56,7 @@ async fn watch(mut context: Context, cluster: &str, topology: bool) -> Result<()
             .await;
         let mut stream = match opened {
             Ok(stream) => stream,
-            Err(client::Error::NoLeader(_)) => {
+            Err(quorate_client::Error::NoLeader(_)) => {
                 if !told {
                     output::note("no leader answers, trying again")?;
                     told = true;

@@ -1,7 +1,8 @@
 //! Tables that fit: columns are left out before a word is broken.
 
-use super::output;
 use comfy_table::{Cell, CellAlignment, Color, ColumnConstraint, ContentArrangement, Table};
+
+use crate::output;
 
 /// Blanks between two columns.
 const GAP: usize = 2;

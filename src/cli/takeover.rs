@@ -1,6 +1,6 @@
 //! A change of primary in words, for reports and the terminal.
 
-use crate::pb::v1;
+use quorate_pb::v1;
 
 /// A part of a change of primary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

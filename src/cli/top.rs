@@ -20,9 +20,8 @@ use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::MissedTickBehavior;
 
-use super::Context;
-use super::failure::Failure;
-use super::output;
+use crate::failure::Failure;
+use crate::{Context, output};
 use frame::{Frame, Seen};
 use keys::{Key, Keys};
 use screen::Screen;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::pb::v1;
+use quorate_pb::v1;
 
 /// The members, each after the one that it streams from, with its depth. Roots are the primary
 /// first, then every member that streams from nobody, in their order; a circle, which cannot last,

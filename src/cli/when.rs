@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use jiff::tz::TimeZone;
 use jiff::{Span, SpanRelativeTo};
-
-use crate::clock::{BootClock, Clock as _};
+use quorate_host::clock::{BootClock, Clock as _};
 
 const DAY_MS: u64 = 86_400_000;
 

@@ -11,13 +11,12 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
+use quorate_net::{Caller, Channel, DialOptions};
+pub use quorate_net::{Holder, SOCKET};
+use quorate_pb::v1::control_plane_client::ControlPlaneClient;
+use quorate_pb::{details, v1};
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::{Code, Response, Status};
-
-use crate::net::{self, Caller, Channel, DialOptions};
-pub use crate::net::{Holder, SOCKET};
-use crate::pb::v1::control_plane_client::ControlPlaneClient;
-use crate::pb::{details, v1};
 
 /// Longest wait for the answer to one read; another endpoint is asked then.
 const READ_MAX: Duration = Duration::from_secs(5);
@@ -155,7 +154,7 @@ impl Client {
     pub fn new(endpoints: &[String], limit: Duration) -> Result<Self, Error> {
         for endpoint in endpoints {
             let bad = |_| Error::BadEndpoint { endpoint: endpoint.clone() };
-            net::check(endpoint).map_err(bad)?;
+            quorate_net::check(endpoint).map_err(bad)?;
         }
         let endpoints = endpoints.to_vec();
         let (channels, patience) = (BTreeMap::new(), limit);
@@ -642,7 +641,7 @@ impl Client {
                     None => (endpoint, Ok(self.caller())),
                 };
                 let caller = caller.map_err(|error| silence(error.to_string()))?;
-                let connecting = net::connect(address, caller, &options);
+                let connecting = quorate_net::connect(address, caller, &options);
                 match timeout_at(until, connecting).await {
                     Ok(connected) => connected.map_err(|error| silence(error.to_string()))?,
                     Err(_) => return Err(silence("no connection in time".to_owned())),
@@ -659,7 +658,7 @@ impl Client {
         let refusal = refused(endpoint, status);
         let Some(info) = refusal.infos.first() else {
             self.channels.remove(endpoint);
-            let why = format!("{endpoint}: {}", net::cause(status));
+            let why = format!("{endpoint}: {}", quorate_net::cause(status));
             return match (nature, status.code()) {
                 (_, Code::Unimplemented) => Next::Older(refusal),
                 (Nature::Read, _) => Next::Other,
@@ -697,7 +696,7 @@ fn name(id: &mut String) {
 fn leader_of(status: &Status, info: &v1::ErrorInfo) -> Option<String> {
     let header = status.metadata().get(LEADER_HEADER).and_then(|v| v.to_str().ok());
     let address = header.unwrap_or(&info.leader_address);
-    net::check(address).ok().map(|()| address.to_owned())
+    quorate_net::check(address).ok().map(|()| address.to_owned())
 }
 
 fn refused(endpoint: &str, status: &Status) -> Refusal {

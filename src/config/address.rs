@@ -6,7 +6,7 @@ use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
 use std::str::FromStr;
 
-use crate::domain::types::ParseError;
+use quorate_types::ParseError;
 
 const RULE: &str = "host:port with an IPv4 address, a host name, or an IPv6 address in brackets, \
                     and a port from 1 to 65535";

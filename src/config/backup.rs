@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use toml::Table;
 
-use super::place::{Place, problems as of_places};
-use super::reader::Section;
-use super::{Error, Problem};
+use crate::place::{Place, problems as of_places};
+use crate::reader::Section;
+use crate::{Error, Problem};
 
 /// Where backups of this node's members go, and when.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -74,11 +74,11 @@ impl BackupHost {
     /// Reads and validates the file at `path`; `None` where it is the file of a node.
     ///
     /// # Errors
-    /// As [`super::Config::load`].
+    /// As [`crate::Config::load`].
     pub fn load(path: &Path) -> Result<Option<Self>, Error> {
         let unread = |source| Error::Read { file: path.to_path_buf(), source };
         let text = std::fs::read_to_string(path).map_err(unread)?;
-        let table: Table = text.parse().map_err(|e| super::syntax(path, &text, &e))?;
+        let table: Table = text.parse().map_err(|e| crate::syntax(path, &text, &e))?;
         if !table.contains_key("backup") || table.contains_key("node") {
             return Ok(None);
         }

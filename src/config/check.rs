@@ -8,10 +8,11 @@ use std::io::ErrorKind;
 use std::net::{TcpListener, ToSocketAddrs};
 use std::path::Path;
 
-use super::secret::read_private;
-use super::{Config, Problem, Proxy, Role, Tls};
-use crate::domain::state::ClusterSpec;
-use crate::domain::types::ClusterName;
+use quorate_domain::state::ClusterSpec;
+use quorate_types::ClusterName;
+
+use crate::secret::read_private;
+use crate::{Config, Problem, Proxy, Role, Tls};
 
 /// Refuses the second of every pair that must differ.
 pub(super) struct Unique<K> {
@@ -179,7 +180,7 @@ fn controllers(config: &Config, problems: &mut Vec<Problem>) {
         refuse("controller", &"", "is missing: the control plane has no voter".into(), mend);
         return;
     }
-    let same = |c: &&super::Controller| Some(c.id) == config.raft.node_id;
+    let same = |c: &&crate::Controller| Some(c.id) == config.raft.node_id;
     let named = config.controllers.iter().find(|c| c.name == node.name);
     if config.has_role(Role::Controller) {
         match (config.raft.node_id, config.controllers.iter().find(same)) {
@@ -315,7 +316,7 @@ pub fn machine_warnings(config: &Config) -> Vec<Problem> {
 
 /// What is allowed and may still be a mistake.
 pub(super) fn warnings(config: &Config) -> Vec<Problem> {
-    let mut out: Vec<Problem> = super::http::warning(config).into_iter().collect();
+    let mut out: Vec<Problem> = crate::http::warning(config).into_iter().collect();
     let mut warn = |key: String, value: &dyn Display, problem: String, mend: &str| {
         out.push(Problem::new(key, value, problem, mend));
     };
@@ -345,7 +346,7 @@ pub(super) fn warnings(config: &Config) -> Vec<Problem> {
             let problem = format!("has {twins} members on this node, which fail together");
             warn(format!("{}.cluster", m.key()), &m.cluster, problem, "spread them over nodes");
         }
-        if m.fencing == super::Fencing::BestEffort {
+        if m.fencing == crate::Fencing::BestEffort {
             let problem = "allows two primaries for a time where the node is stuck".to_owned();
             let key = format!("{}.fencing", m.key());
             warn(key, &"\"best-effort\"", problem, "write \"required\" where the kernel allows it");

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use super::Problem;
+use crate::Problem;
 
 /// Why a configuration file was refused.
 #[derive(Debug, thiserror::Error)]

@@ -5,9 +5,8 @@ use std::path::{Path, PathBuf};
 
 use nix::unistd::{User, geteuid};
 
-use super::Problem;
-use super::reader::Section;
-use super::{Config, Member, RUN_AS_DEFAULT};
+use crate::reader::Section;
+use crate::{Config, Member, Problem, RUN_AS_DEFAULT};
 
 /// How long a hook may run where nothing is said, in milliseconds.
 const TIMEOUT_MS: u64 = 10_000;

@@ -2,9 +2,9 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use super::read::is_host;
-use super::reader::Section;
-use super::{Config, Problem};
+use crate::read::is_host;
+use crate::reader::Section;
+use crate::{Config, Problem};
 
 /// The port that tools made for Patroni ask.
 pub const HTTP_PORT: u16 = 8008;

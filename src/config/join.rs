@@ -9,10 +9,10 @@ use std::fmt::Write as _;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
+use quorate_types::NodeName;
 use serde::{Deserialize, Serialize};
 
-use super::{Address, Learned, secret};
-use crate::domain::types::NodeName;
+use crate::{Address, Learned, secret};
 
 /// What a join file says. Its `Debug` hides the secret.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -93,7 +93,7 @@ pub struct JoinPlaces {
 pub enum JoinError {
     /// It cannot be read, or others can read it too.
     #[error("{0}")]
-    File(super::Problem),
+    File(crate::Problem),
     /// It is no join file.
     #[error("{file}: this is no join file of `hactl node add`: {problem}")]
     Syntax {
@@ -139,7 +139,7 @@ impl JoinFile {
             }
         }
         NodeName::new(join.node.name.as_str()).map_err(|e| field("node.name", e.to_string()))?;
-        crate::domain::types::ControlPlaneName::new(join.control_plane.as_str())
+        quorate_types::ControlPlaneName::new(join.control_plane.as_str())
             .map_err(|e| field("control_plane", e.to_string()))?;
         let all = join.controller.iter().map(|c| &c.address).chain([&join.node.address]);
         for address in all {

@@ -7,9 +7,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use quorate_host::small_file;
 use serde::{Deserialize, Serialize};
-
-use crate::small_file;
 
 /// Its name in the data directory of the node.
 pub const LEARNED_FILE: &str = "controllers.toml";

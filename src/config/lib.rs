@@ -13,6 +13,7 @@
 mod address;
 mod backup;
 mod check;
+mod cidr;
 mod error;
 mod hooks;
 mod http;
@@ -22,9 +23,11 @@ mod machine;
 pub mod place;
 mod pool;
 mod proxy;
+mod proxy_settings;
 mod read;
 mod reader;
 mod secret;
+mod secret_set;
 mod specification;
 mod stream;
 #[cfg(test)]
@@ -39,6 +42,7 @@ use std::path::{Path, PathBuf};
 pub use address::Address;
 pub use backup::{Backup, BackupHost, RestoreCommands};
 pub use check::{absent_addresses, machine_warnings};
+pub use cidr::Network;
 pub use error::Error;
 pub use hooks::{BEFORE_PROMOTION_TIMEOUT_MS_MAX, Hooks};
 pub use http::{HTTP_PORT, Http};
@@ -46,24 +50,25 @@ pub use join::{JoinError, JoinFile, JoinPlaces, JoiningNode};
 pub use learned::{LEARNED_FILE, Learned, learned_path, read_learned, write_learned};
 pub use machine::{check_machine, check_places};
 pub use proxy::{HeldKey, Proxy, ProxyCluster, ProxyHost};
+pub use proxy_settings::{
+    Consistency, Encryption, PoolOverride, PoolSettings, PrimaryReads, ServerEncryption,
+};
 pub use secret::{Password, PasswordRole, SECRET_CHARS_MIN, Secret, read_private};
+pub use secret_set::{Secrets, known as known_secrets};
 pub use specification::{definition, document, specification, specification_keys};
 pub use stream::Stream;
 pub use timing::Raft;
 
-use quorate_domain as domain;
-use quorate_host::small_file;
-
-use crate::domain::lease::Timing;
-pub use crate::domain::specification::access::{
+use quorate_domain::lease::Timing;
+pub use quorate_domain::specification::access::{
     self as hba, ident_problem, problem as hba_problem,
 };
-pub use crate::domain::specification::{
+pub use quorate_domain::specification::{
     FORMER, OWNED, OwnedSetting, Problem, former_reason, former_value, is_setting_name,
     owned_reason,
 };
-use crate::domain::state::ClusterSpec;
-use crate::domain::types::{ClusterName, MemberName, NodeId, NodeName, Tags};
+use quorate_domain::state::ClusterSpec;
+use quorate_types::{ClusterName, MemberName, NodeId, NodeName, Tags};
 
 /// Longest path of a Unix socket, in bytes: `sun_path` has 108, one of them ends the text
 /// (manual page unix(7)).

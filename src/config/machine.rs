@@ -10,8 +10,7 @@ use std::path::Path;
 
 use nix::unistd::{AccessFlags, User, access, geteuid};
 
-use super::Problem;
-use super::{Config, Member, PasswordRole, RUN_AS_DEFAULT, SOCKET_PATH_BYTES_MAX, Secret};
+use crate::{Config, Member, PasswordRole, Problem, RUN_AS_DEFAULT, SOCKET_PATH_BYTES_MAX, Secret};
 
 /// Longest name of a socket that a guard makes in its directory.
 const GUARD_SOCKET_FILE: &str = "guard.sock";
@@ -46,7 +45,7 @@ pub fn check_machine(config: &Config) -> Vec<Problem> {
             problems.extend(config.password(member, role, secret).err());
         }
     }
-    problems.extend(super::hooks::check_machine(config));
+    problems.extend(crate::hooks::check_machine(config));
     problems
 }
 

@@ -7,7 +7,7 @@ use std::path::{Component, Path, PathBuf};
 
 use serde::Deserialize;
 
-use super::reader::Section;
+use crate::reader::Section;
 pub use validate::is_container_endpoint;
 
 /// One site, as the operator writes it.

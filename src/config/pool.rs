@@ -3,10 +3,12 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use quorate_proxy::{NAME_BYTES_MAX, PoolOverride, PoolSettings};
+use quorate_pgwire::protocol::NAME_BYTES_MAX;
 
-use super::Problem;
-use super::reader::Section;
+use crate::{PoolOverride, PoolSettings};
+
+use crate::Problem;
+use crate::reader::Section;
 
 /// Range of a limit over several pools.
 const SERVERS: RangeInclusive<u64> = 1..=1_000_000;

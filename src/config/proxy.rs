@@ -5,14 +5,12 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-use quorate_proxy::{
-    Consistency, Encryption, Network, PoolSettings, PrimaryReads, ServerEncryption,
-};
+use crate::{Consistency, Encryption, Network, PoolSettings, PrimaryReads, ServerEncryption};
+use quorate_types::ClusterName;
 use toml::{Table, Value};
 
-use super::reader::{Section, kind};
-use super::{Address, Error, Problem, Tls};
-use crate::domain::types::ClusterName;
+use crate::reader::{Section, kind};
+use crate::{Address, Error, Problem, Tls};
 
 /// The way of clients to PostgreSQL on this host.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -107,7 +105,7 @@ impl ProxyHost {
     /// Reads and validates the file at `path`; `None` where it is the file of a node.
     ///
     /// # Errors
-    /// As [`super::Config::load`]. A file with a key that others may read is refused.
+    /// As [`crate::Config::load`]. A file with a key that others may read is refused.
     pub fn load(path: &Path) -> Result<Option<Self>, Error> {
         let read = |source| Error::Read { file: path.to_path_buf(), source };
         let text = std::fs::read_to_string(path).map_err(read)?;
@@ -127,7 +125,7 @@ impl ProxyHost {
     /// # Errors
     /// [`Error::Syntax`], or [`Error::Invalid`] with all problems at once.
     pub fn parse(text: &str, file: &Path) -> Result<Option<Self>, Error> {
-        let mut table: Table = text.parse().map_err(|e| super::syntax(file, text, &e))?;
+        let mut table: Table = text.parse().map_err(|e| crate::syntax(file, text, &e))?;
         if !table.contains_key("proxy") || table.contains_key("node") {
             return Ok(None);
         }
@@ -177,7 +175,7 @@ impl ProxyHost {
             problems.push(Problem::new("proxy.encryption_required", "true", problem, mend));
         }
         if let Some(proxy) = &proxy {
-            super::check::proxy_ports(proxy, &mut super::check::ports(), &mut problems);
+            crate::check::proxy_ports(proxy, &mut crate::check::ports(), &mut problems);
         }
         let is_blind =
             |p: &Proxy| p.server_encryption == ServerEncryption::Verify && p.certificate.is_none();
@@ -212,7 +210,7 @@ impl Proxy {
     pub fn machine_warnings(&self) -> Vec<Problem> {
         let keys = ["proxy.certificate_file", "proxy.key_file"];
         let certificate = self.certificate.iter();
-        certificate.flat_map(|tls| super::check::absent_files(tls, keys)).collect()
+        certificate.flat_map(|tls| crate::check::absent_files(tls, keys)).collect()
     }
 
     /// Where a port listens.
@@ -232,8 +230,8 @@ pub(super) fn read(
     let clients_max = s.number_or("clients_max", 1..=1_000_000, 5000);
     let user_clients_max = s.number("user_clients_max", 1..=1_000_000);
     let address_clients_max = s.number("address_clients_max", 1..=1_000_000);
-    let pool_size = s.number_or("pool_size", super::pool::POOL_SIZE, 20);
-    let pool = super::pool::read(&mut s, problems);
+    let pool_size = s.number_or("pool_size", crate::pool::POOL_SIZE, 20);
+    let pool = crate::pool::read(&mut s, problems);
     let wait_ms = s.number_or("wait_ms", 0..=600_000, 10_000);
     let login_ms = s.number_or("login_ms", 100..=600_000, 30_000);
     let drain_ms = s.number_or("drain_ms", 0..=60_000, 1000);

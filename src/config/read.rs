@@ -8,16 +8,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 
+use quorate_domain::lease::Timing;
+use quorate_domain::state::ClusterSpec;
+use quorate_types::{ClusterName, ControlPlaneName, MemberName, NodeName};
 use toml::Table;
 
-use super::reader::Section;
-use super::{
+use crate::reader::Section;
+use crate::{
     Address, Config, Controller, Fencing, Hooks, LogFormat, Member, Node, Problem, Role, Tags, Tls,
     VirtualAddress, check, specification, timing,
 };
-use crate::domain::lease::Timing;
-use crate::domain::state::ClusterSpec;
-use crate::domain::types::{ClusterName, ControlPlaneName, MemberName, NodeName};
 
 /// Reads the whole file. All problems come back at once.
 pub(super) fn config(table: Table, file: &Path) -> Result<Config, Vec<Problem>> {
@@ -47,16 +47,16 @@ pub(super) fn config(table: Table, file: &Path) -> Result<Config, Vec<Problem>> 
     let controllers: Vec<_> =
         controllers.into_iter().map(|s| read_controller(s, &mut problems)).collect();
     let clusters = read_clusters(clusters, timing, &mut problems);
-    let hooks = super::hooks::read(hooks, &mut problems);
+    let hooks = crate::hooks::read(hooks, &mut problems);
     let members: Vec<_> = members
         .into_iter()
         .map(|s| read_member(s, base, node.as_ref(), &hooks, &mut problems))
         .collect();
 
     let listen = node.as_ref().map_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED), |n| n.listen.ip());
-    let proxy = proxy.and_then(|s| super::proxy::read(s, listen, base, &mut problems));
-    let http = super::http::read(http, listen, &mut problems);
-    let backup = backup.and_then(|s| super::backup::read(s, base, &mut problems));
+    let proxy = proxy.and_then(|s| crate::proxy::read(s, listen, base, &mut problems));
+    let http = crate::http::read(http, listen, &mut problems);
+    let backup = backup.and_then(|s| crate::backup::read(s, base, &mut problems));
 
     // Rules between sections run on the sections that could be read. Where an item of a list could
     // not, the rules that need the whole list would only add noise.
@@ -88,7 +88,7 @@ pub(super) fn config(table: Table, file: &Path) -> Result<Config, Vec<Problem>> 
         http,
         warnings: Vec::new(),
     };
-    super::http::give_way(&mut config);
+    crate::http::give_way(&mut config);
     check::uniqueness(&config, &mut problems);
     if complete {
         check::relations(&config, &mut problems);
@@ -345,14 +345,14 @@ fn read_member(
         let problem = "is for a member that follows another data centre";
         s.refuse("stream", "", problem, "write follow = true, or remove the section");
     }
-    let stream = stream.and_then(|stream| super::stream::read(stream, base, problems));
+    let stream = stream.and_then(|stream| crate::stream::read(stream, base, problems));
     let failover_priority = s.number_or("failover_priority", 0..=1000, 0);
     let aside_count_max = s.number_or("aside_count_max", 0..=100, 2);
     let aside_bytes_max = s.number_or("aside_bytes_max", 0..=i64::MAX as u64, 0);
     // All of them or none: a mixture with those of the node would surprise.
     let own = s.has("hooks").then(|| s.table("hooks"));
     let clean = s.is_clean();
-    let hooks = own.map_or_else(|| hooks.clone(), |own| super::hooks::read(own, problems));
+    let hooks = own.map_or_else(|| hooks.clone(), |own| crate::hooks::read(own, problems));
     s.finish(problems);
     if !clean {
         return None;

@@ -8,11 +8,11 @@ use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
+use quorate_domain::catalogue::distance;
 use toml::{Table, Value};
 
-use super::Problem;
-use super::units::{self, BaseUnit};
-use crate::domain::catalogue::distance;
+use crate::Problem;
+use crate::units::{self, BaseUnit};
 
 /// A table of the file, its place in it, and the keys that were asked for so far.
 pub(super) struct Section {

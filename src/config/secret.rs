@@ -10,10 +10,10 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use hmac::{Hmac, KeyInit, Mac};
+use quorate_types::{ClusterName, MemberName};
 use sha2::Sha256;
 
-use super::Problem;
-use crate::domain::types::{ClusterName, MemberName};
+use crate::Problem;
 
 /// Fewest characters of the shared secret. 32 hexadecimal digits are 128 bits.
 pub const SECRET_CHARS_MIN: usize = 32;

@@ -5,17 +5,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quorate_domain::lease::Timing;
+use quorate_domain::specification::{
+    self, DatabaseSpec, Form, KEYS, RoleSpec, entries, mode_name, problems,
+};
+use quorate_domain::state::{ClusterSpec, SynchronousMode};
+use quorate_types::{ClusterName, MemberName};
 use serde::Serialize;
 use toml::{Table, Value};
 
-use super::reader::{Section, kind};
-use super::{Problem, timing};
-use crate::domain::lease::Timing;
-use crate::domain::specification::{
-    self, DatabaseSpec, Form, KEYS, RoleSpec, entries, mode_name, problems,
-};
-use crate::domain::state::{ClusterSpec, SynchronousMode};
-use crate::domain::types::{ClusterName, MemberName};
+use crate::reader::{Section, kind};
+use crate::{Problem, timing};
 
 /// Keys that a document may not have, and why.
 const FIXED: [(&str, &str); 3] = [
@@ -258,5 +258,4 @@ fn filled(value: impl Serialize) -> Option<Value> {
 }
 
 #[cfg(test)]
-#[path = "tests/specification.rs"]
 mod tests;

@@ -2,8 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use super::reader::Section;
-use super::{Address, Problem};
+use crate::reader::Section;
+use crate::{Address, Problem};
 
 /// The members of the other data centre, and how they let this one in.
 #[derive(Debug, Clone, PartialEq, Eq)]

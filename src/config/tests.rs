@@ -4,10 +4,10 @@ mod refusals;
 
 use std::path::Path;
 
-use quorate_proxy::PrimaryReads;
+use crate::PrimaryReads;
+use quorate_domain::state::SynchronousMode;
 
 use super::*;
-use crate::domain::state::SynchronousMode;
 
 const GOOD: &str = r#"
 control_plane = "demo"

@@ -10,11 +10,12 @@
 //! sent    next one sent     leader closes    agent kills         kernel kills all      next grant
 //! ```
 
-use super::Problem;
-use super::reader::Section;
-use crate::domain::lease::Timing;
-use crate::domain::specification::KILL_MARGIN_MS_MIN;
-use crate::domain::types::NodeId;
+use quorate_domain::lease::Timing;
+use quorate_domain::specification::KILL_MARGIN_MS_MIN;
+use quorate_types::NodeId;
+
+use crate::Problem;
+use crate::reader::Section;
 
 /// Section `[raft]`.
 #[derive(Debug, Clone, PartialEq, Eq)]

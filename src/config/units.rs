@@ -76,9 +76,10 @@ pub(super) fn split(text: &str) -> Option<(&str, &str)> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Problem;
-    use super::super::reader::Section;
-    use crate::domain::types::NodeName;
+    use quorate_types::NodeName;
+
+    use crate::Problem;
+    use crate::reader::Section;
 
     fn read<T>(line: &str, get: impl FnOnce(&mut Section) -> T) -> (T, Vec<Problem>) {
         let mut section = Section::new("", line.parse().unwrap());

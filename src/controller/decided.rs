@@ -1,10 +1,9 @@
 //! The log of what is decided: each change once, by the leader that has proposed it.
 
+use quorate_domain::ControlState;
+use quorate_domain::command::Reply;
+use quorate_types::ClusterName;
 use tracing::info;
-
-use crate::domain::ControlState;
-use crate::domain::command::Reply;
-use crate::domain::types::ClusterName;
 
 /// The operation under way in a cluster.
 pub fn under_way(state: &ControlState, cluster: &ClusterName) -> Option<u64> {

@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use tracing::warn;
 
-use crate::raft::Handle;
-use crate::runtime::Runtime;
+use crate::Consensus;
 
 /// Most log entries that a successor may lack.
 const LAG_ENTRIES_MAX: u64 = 10;
@@ -13,7 +12,7 @@ const LAG_ENTRIES_MAX: u64 = 10;
 const HAND_OVER: Duration = Duration::from_millis(700);
 
 /// A leader that ends in order hands its leadership over first: its followers need not find out.
-pub async fn leave_leadership<RT: Runtime>(raft: &Handle<RT>) {
+pub async fn leave_leadership<R: Consensus>(raft: &R) {
     if !raft.role().get().is_leader {
         return;
     }

@@ -6,15 +6,16 @@
 
 use std::time::Duration;
 
+use quorate_domain::level::Level;
+use quorate_domain::nodes::Step;
+use quorate_host::clock::Clock;
+use quorate_raft::{Applied, Peer};
+use quorate_types::BootTime;
 use tracing::{info, warn};
 
-use super::Memory;
-use crate::clock::Clock;
-use crate::domain::level::Level;
-use crate::domain::nodes::Step;
-use crate::domain::types::BootTime;
-use crate::raft::{Anchor, Applied, Handle, Peer};
-use crate::runtime::Runtime;
+use crate::Consensus;
+
+use crate::Memory;
 
 /// How often everybody is asked while a higher level is known here.
 const ASK_EVERY: Duration = Duration::from_secs(5);
@@ -34,15 +35,15 @@ pub(super) struct Raising {
 impl Raising {
     /// Raises the level where that is possible. `anchor` is the leadership and the membership that
     /// this was begun with.
-    pub(super) async fn consider<RT: Runtime>(
+    pub(super) async fn consider<R: Consensus>(
         &mut self,
-        raft: &Handle<RT>,
+        raft: &R,
         memory: &Memory,
         clock: &impl Clock,
-        anchor: Anchor,
+        anchor: R::Anchor,
     ) {
         let applied = raft.applied().get();
-        let Some(level) = in_use(&applied, anchor.term()) else { return };
+        let Some(level) = in_use(&applied, R::term(anchor)) else { return };
         let now = clock.now();
         let asked = self.asked_at.is_some_and(|at| now.since(at) < ASK_EVERY);
         if level >= raft.level() || asked {
@@ -75,15 +76,15 @@ impl Raising {
     }
 
     /// Whether this step may be taken: a node comes in only where it knows the features in use.
-    pub(super) async fn admits<RT: Runtime>(
+    pub(super) async fn admits<R: Consensus>(
         &self,
-        raft: &Handle<RT>,
+        raft: &R,
         step: Step,
         peer: Peer,
-        anchor: Anchor,
+        anchor: R::Anchor,
     ) -> Result<(), String> {
         let Step::AddLearner(id) = step else { return Ok(()) };
-        let Some(used) = in_use(&raft.applied().get(), anchor.term()) else {
+        let Some(used) = in_use(&raft.applied().get(), R::term(anchor)) else {
             return Err("this leader has not applied yet what was agreed on before".to_owned());
         };
         let used = used.max(self.proposed);
@@ -109,7 +110,7 @@ fn in_use(applied: &Applied, term: u64) -> Option<Level> {
 }
 
 /// The highest level that all members of the group know.
-async fn common<RT: Runtime>(raft: &Handle<RT>) -> Result<Level, String> {
+async fn common<R: Consensus>(raft: &R) -> Result<Level, String> {
     let answers = raft.levels(None).await;
     let metrics = raft.metrics();
     let members = metrics.voters.iter().chain(&metrics.learners);
@@ -127,8 +128,9 @@ async fn common<RT: Runtime>(raft: &Handle<RT>) -> Result<Level, String> {
 mod tests {
     use std::sync::Arc;
 
+    use quorate_domain::ControlState;
+
     use super::*;
-    use crate::domain::ControlState;
 
     #[test]
     fn a_leader_that_is_behind_does_not_know_the_level() {

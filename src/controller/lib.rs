@@ -5,9 +5,8 @@
 //! and forgets everything when it gains that anew. May import the domain, the session's messages,
 //! the Raft handle, `view`, `watch`, the runtime, the clock, and for its side of gRPC `net` and the generated code.
 
+mod consensus;
 pub mod decided;
-#[cfg(not(quorate_sim))]
-pub mod grpc;
 mod leave;
 mod level;
 mod memory;
@@ -17,6 +16,7 @@ mod pace;
 mod service;
 mod task;
 
+pub use consensus::Consensus;
 pub use leave::leave_leadership;
 pub use memory::Memory;
 pub use nodes::run as change_nodes;

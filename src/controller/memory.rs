@@ -4,21 +4,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use quorate_domain::ControlState;
+use quorate_domain::catalogue::Catalogue;
+use quorate_domain::command::Rejection;
+use quorate_domain::lease::{LeaderLedger, Ticket};
+use quorate_domain::level::Level;
+use quorate_domain::mutant::{Mutant, without};
+use quorate_domain::observation::{Condition, Observations, Report};
+use quorate_domain::plan::{FRESH, Finding};
+use quorate_domain::view::{ClusterView, Presence};
+use quorate_host::clock::Clock;
+use quorate_raft::Role;
+use quorate_types::{BootTime, ClusterName, Epoch, MemberName};
 use tokio::sync::Notify;
-
-use crate::clock::Clock;
-use crate::domain::ControlState;
-use crate::domain::catalogue::Catalogue;
-use crate::domain::command::Rejection;
-use crate::domain::lease::{LeaderLedger, Ticket};
-use crate::domain::level::Level;
-use crate::domain::mutant::{Mutant, without};
-use crate::domain::observation::{Condition, Observations, Report};
-use crate::domain::plan::{FRESH, Finding};
-use crate::domain::types::{BootTime, ClusterName, Epoch, MemberName};
-use crate::raft::Role;
-use crate::view::ClusterView;
-use crate::view::Presence;
 
 /// The memory of one controller. It is empty while the node does not lead.
 #[derive(Default)]

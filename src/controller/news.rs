@@ -6,11 +6,11 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
-use crate::domain::ControlState;
-use crate::domain::types::ClusterName;
-use crate::raft::Applied;
-use crate::runtime::{self, Boxed};
-use crate::watch;
+use quorate_domain::ControlState;
+use quorate_host::runtime::{self, Boxed};
+use quorate_host::watch;
+use quorate_raft::Applied;
+use quorate_types::ClusterName;
 
 /// The log index of the last change of each, or a later one: then somebody is told once more.
 pub(super) struct News(Mutex<Inner>);
@@ -121,12 +121,13 @@ impl Followed {
 
 #[cfg(test)]
 mod tests {
+    use quorate_domain::command::{Change, Command};
+    use quorate_domain::level::Level;
+    use quorate_domain::state::ClusterSpec;
+    use quorate_domain::{Position, Reply, apply};
+    use quorate_types::{MemberName, WallMillis};
+
     use super::*;
-    use crate::domain::command::{Change, Command};
-    use crate::domain::level::Level;
-    use crate::domain::state::ClusterSpec;
-    use crate::domain::types::{MemberName, WallMillis};
-    use crate::domain::{Position, Reply, apply};
 
     fn name(n: u64) -> ClusterName {
         ClusterName::new(format!("c{n}")).unwrap()

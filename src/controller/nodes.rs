@@ -8,17 +8,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tracing::{info, warn};
-
-use crate::clock::Clock;
-use crate::domain::nodes::{
+use quorate_domain::nodes::{
     Group, LAG_ENTRIES_MAX, NodeChange, Nodes, NodesAct, NodesCommand, Step, next_step,
 };
-use crate::raft::{Handle, MembershipError, Peer};
-use crate::runtime::{self, Runtime};
+use quorate_host::clock::Clock;
+use quorate_raft::{MembershipError, Peer};
+use tracing::{info, warn};
 
-use super::Memory;
-use super::level::Raising;
+use crate::Consensus;
+use quorate_host::runtime::{self, Runtime as _};
+
+use crate::Memory;
+use crate::level::Raising;
 
 /// How often is looked without being woken: while nodes are being changed, and else.
 const TICK: Duration = Duration::from_millis(200);
@@ -31,7 +32,7 @@ const PROPOSE_DEADLINE: Duration = Duration::from_secs(3);
 const PAUSE: Duration = Duration::from_millis(500);
 
 /// Runs until the future is dropped.
-pub async fn run<RT: Runtime, C: Clock>(raft: Handle<RT>, memory: Arc<Memory>, clock: Arc<C>) {
+pub async fn run<R: Consensus, C: Clock>(raft: R, memory: Arc<Memory>, clock: Arc<C>) {
     let mut raising = Raising::default();
     let mut role = raft.role();
     let mut applied = raft.applied();
@@ -43,21 +44,21 @@ pub async fn run<RT: Runtime, C: Clock>(raft: Handle<RT>, memory: Arc<Memory>, c
             continue;
         }
         if !pass(&raft, &memory, &*clock, &mut raising).await {
-            RT::sleep(PAUSE).await;
+            R::Runtime::sleep(PAUSE).await;
         }
         let changing = applied.get().state.nodes.change.is_some();
         runtime::first_of(vec![
             Box::pin(role.another()),
             Box::pin(applied.another()),
-            Box::pin(RT::sleep(if changing { TICK } else { IDLE })),
+            Box::pin(R::Runtime::sleep(if changing { TICK } else { IDLE })),
         ])
         .await;
     }
 }
 
 /// One pass; `false` where a step was not taken.
-async fn pass<RT: Runtime>(
-    raft: &Handle<RT>,
+async fn pass<R: Consensus>(
+    raft: &R,
     memory: &Memory,
     clock: &impl Clock,
     raising: &mut Raising,
@@ -107,11 +108,7 @@ fn coming(nodes: &Nodes) -> Peer {
 }
 
 /// Hands the leadership to the voter that lacks least, of those that stay.
-async fn hand_over<RT: Runtime>(
-    raft: &Handle<RT>,
-    group: &Group,
-    nodes: &Nodes,
-) -> Result<(), String> {
+async fn hand_over<R: Consensus>(raft: &R, group: &Group, nodes: &Nodes) -> Result<(), String> {
     let stays = |id: &u64| {
         let staying = group.configs.iter().all(|config| config.contains(id));
         staying && *id != group.own && !nodes.is_removed(*id)

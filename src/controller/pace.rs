@@ -7,7 +7,7 @@
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use crate::domain::types::BootTime;
+use quorate_types::BootTime;
 
 /// How far apart barriers for renewals begin.
 const APART: Duration = Duration::from_millis(10);

@@ -4,29 +4,31 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_domain::catalogue::ENTRIES_MAX;
+use quorate_domain::command::{Change, Command, Reply};
+use quorate_domain::generation::Generation;
+use quorate_domain::lease::Ticket;
+use quorate_domain::mutant::{Mutant, without};
+use quorate_domain::nodes::Node;
+use quorate_domain::state::{ClusterSpec, ClusterState, Phase};
+use quorate_host::clock::Clock;
+use quorate_raft::{Applied, BarrierError, FatalReason, Leader, ProposeError};
+use quorate_types::{BootTime, ClusterName, Epoch, MemberName, NodeName};
 use serde::Serialize;
 
-use super::Memory;
-use super::news::{self, News};
-use super::pace::Pace;
-use crate::clock::Clock;
-use crate::domain::catalogue::ENTRIES_MAX;
-use crate::domain::command::{Change, Command, Reply};
-use crate::domain::generation::Generation;
-use crate::domain::lease::Ticket;
-use crate::domain::mutant::{Mutant, without};
-use crate::domain::nodes::Node;
-use crate::domain::state::{ClusterSpec, ClusterState, Phase};
-use crate::domain::types::{BootTime, ClusterName, Epoch, MemberName, NodeName};
-use crate::raft::{Applied, BarrierError, FatalReason, Handle, Leader, ProposeError};
-use crate::runtime::{self, Boxed, Runtime};
-use crate::session::forwarding;
-use crate::session::wire::{
+use crate::Consensus;
+use quorate_agent_rpc::forwarding;
+use quorate_agent_rpc::wire::{
     self, CatalogueReply, CatalogueRequest, Claim, DrainReply, DrainRequest, Method, PollReply,
     PollRequest, RegisterReply, RegisterRequest, RenewReply, RenewRequest, Renewal, ReportReply,
     ReportRequest, SessionError, Transport, TransportError,
 };
-use crate::watch;
+use quorate_host::runtime::{self, Boxed, Runtime as _};
+use quorate_host::watch;
+
+use crate::Memory;
+use crate::news::{self, News};
+use crate::pace::Pace;
 
 /// Most claims in one renewal.
 const CLAIMS_MAX: usize = 10_000;
@@ -46,8 +48,8 @@ type Forwarder =
     Arc<dyn Fn(String, Method, Vec<u8>, Duration) -> Boxed<'static, Option<Vec<u8>>> + Send + Sync>;
 
 /// Answers agents. Clones are handles of one service.
-pub struct Service<RT: Runtime, C> {
-    raft: Handle<RT>,
+pub struct Service<R: Consensus, C> {
+    raft: R,
     memory: Arc<Memory>,
     clock: Arc<C>,
     news: Arc<News>,
@@ -57,7 +59,7 @@ pub struct Service<RT: Runtime, C> {
     forwarder: Option<Forwarder>,
 }
 
-impl<RT: Runtime, C> Clone for Service<RT, C> {
+impl<R: Consensus, C> Clone for Service<R, C> {
     fn clone(&self) -> Self {
         let Self { raft, memory, clock, news, pace, address, proxies, forwarder } = self;
         let (memory, clock) = (memory.clone(), clock.clone());
@@ -76,12 +78,12 @@ impl<RT: Runtime, C> Clone for Service<RT, C> {
     }
 }
 
-impl<RT: Runtime, C: Clock> Service<RT, C> {
+impl<R: Consensus, C: Clock> Service<R, C> {
     /// A service over the same memory as the loop that plans. Call it inside a runtime.
-    pub fn new(raft: Handle<RT>, memory: Arc<Memory>, clock: Arc<C>) -> Self {
+    pub fn new(raft: R, memory: Arc<Memory>, clock: Arc<C>) -> Self {
         let news = Arc::new(News::new(raft.applied().get()));
         // Dropping the handle detaches the task, which ends with the service.
-        drop(RT::spawn(news::follow(Arc::downgrade(&news), raft.applied())));
+        drop(R::Runtime::spawn(news::follow(Arc::downgrade(&news), raft.applied())));
         Self {
             raft,
             memory,
@@ -303,7 +305,11 @@ impl<RT: Runtime, C: Clock> Service<RT, C> {
             if proxies.is_empty() || remaining.is_zero() {
                 return Ok(DrainReply { proxies });
             }
-            runtime::first_of(vec![Box::pin(news.another()), Box::pin(RT::sleep(remaining))]).await;
+            runtime::first_of(vec![
+                Box::pin(news.another()),
+                Box::pin(R::Runtime::sleep(remaining)),
+            ])
+            .await;
         }
     }
 
@@ -358,7 +364,7 @@ impl<RT: Runtime, C: Clock> Service<RT, C> {
             if changed > request.known_index || remaining.is_zero() {
                 return Ok(self.answer(&request, &latest, changed));
             }
-            let timer = RT::sleep(remaining);
+            let timer = R::Runtime::sleep(remaining);
             runtime::first_of(vec![
                 Box::pin(news.another()),
                 Box::pin(role.another()),
@@ -440,7 +446,7 @@ impl<RT: Runtime, C: Clock> Service<RT, C> {
         };
         let wait = self.pace.wait(now);
         if !wait.is_zero() {
-            RT::sleep(wait).await;
+            R::Runtime::sleep(wait).await;
         }
         let barrier = self.raft.read_barrier(BARRIER_DEADLINE).await;
         let renewals: Vec<Renewal> = match &barrier {

@@ -4,20 +4,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use quorate_domain::ControlState;
+use quorate_domain::clusters::ClustersChange;
+use quorate_domain::command::{Change, Command, Reply};
+use quorate_domain::membership::MembershipChange;
+use quorate_domain::observation::Condition;
+use quorate_domain::plan::{self, Finding};
+use quorate_domain::state::Stage;
+use quorate_host::clock::Clock;
+use quorate_raft::ProposeError;
+use quorate_types::{BootTime, ClusterName};
 use tracing::{info, warn};
 
-use super::{Memory, decided};
-use crate::clock::Clock;
-use crate::domain::ControlState;
-use crate::domain::clusters::ClustersChange;
-use crate::domain::command::{Change, Command, Reply};
-use crate::domain::membership::MembershipChange;
-use crate::domain::observation::Condition;
-use crate::domain::plan::{self, Finding};
-use crate::domain::state::Stage;
-use crate::domain::types::{BootTime, ClusterName};
-use crate::raft::{Handle, ProposeError};
-use crate::runtime::{self, Runtime};
+use crate::Consensus;
+use quorate_host::runtime::{self, Runtime as _};
+
+use crate::{Memory, decided};
 
 /// Most log entries that the next Raft leader may lack.
 const LAG_ENTRIES_MAX: u64 = 10;
@@ -62,9 +64,9 @@ impl Options {
 }
 
 /// Runs until the future is dropped.
-pub async fn run<RT: Runtime, C: Clock>(
+pub async fn run<R: Consensus, C: Clock>(
     options: Options,
-    raft: Handle<RT>,
+    raft: R,
     memory: Arc<Memory>,
     clock: Arc<C>,
 ) {
@@ -97,7 +99,7 @@ pub async fn run<RT: Runtime, C: Clock>(
             }
             continue;
         }
-        let tick = RT::sleep(task.all_at.since(task.clock.now()));
+        let tick = R::Runtime::sleep(task.all_at.since(task.clock.now()));
         runtime::first_of(vec![
             Box::pin(async { task.memory.wake.notified().await }),
             Box::pin(role.another()),
@@ -108,9 +110,9 @@ pub async fn run<RT: Runtime, C: Clock>(
     }
 }
 
-struct Task<RT: Runtime, C> {
+struct Task<R: Consensus, C> {
     options: Options,
-    raft: Handle<RT>,
+    raft: R,
     memory: Arc<Memory>,
     clock: Arc<C>,
     at_rest_since: Option<BootTime>,
@@ -123,7 +125,7 @@ struct Task<RT: Runtime, C> {
 /// What is to be proposed, for which cluster, and why.
 type Proposed = (ClusterName, Change, String);
 
-impl<RT: Runtime, C: Clock> Task<RT, C> {
+impl<R: Consensus, C: Clock> Task<R, C> {
     /// One pass; `true` where something was proposed. It looks at the clusters of which there is news, and from
     /// time to time at all.
     async fn pass(&mut self) -> bool {

@@ -7,11 +7,11 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use quorate_types::{ClusterName, KeyName, NodeName, WallMillis};
 use serde::{Deserialize, Serialize};
 
 use crate::command::{Rejection, Reply};
 use crate::rule::Rule;
-use crate::types::{ClusterName, KeyName, NodeName, WallMillis};
 
 /// Most keys: a control plane has people and programs, not the users of an application.
 pub const KEYS_MAX: usize = 500;

@@ -9,11 +9,11 @@
 
 use std::collections::BTreeMap;
 
+use quorate_types::{Epoch, Lsn, MemberName, SystemId};
 use serde::{Deserialize, Serialize};
 
-use super::lineage::Lineage;
-use super::rule::Rule;
-use super::types::{Epoch, Lsn, MemberName, SystemId};
+use crate::lineage::Lineage;
+use crate::rule::Rule;
 
 /// Most parameters, and most lines of `pg_hba.conf`, that are taken into a specification.
 pub const IMPORTED_MAX: usize = 500;
@@ -311,3 +311,6 @@ pub fn choose<'a>(
     }
     Ok((member, primary))
 }
+
+#[cfg(test)]
+mod tests;

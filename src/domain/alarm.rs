@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::level::Level;
+use crate::level::Level;
 
 /// Most alarms of one member that are taken.
 pub const ALARMS_MAX: usize = 32;

@@ -14,20 +14,21 @@ mod verify;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::alarm::{ALARMS_MAX, Alarm, NOTICES_MAX, Notice, bounded};
-use super::candidate::{self, Proof, Refusal};
-use super::command::{Basis, Change, Command, Grant, Rejection, Reply};
-use super::event::{AtStake, Event, EventKind};
-use super::lineage::Lineage;
-use super::mutant::{self, Mutant};
-use super::observation::{Sealed, Sequence};
-use super::restore;
-use super::state::{
+use quorate_types::{Epoch, GuardId, MemberName, WallMillis};
+
+use crate::alarm::{ALARMS_MAX, Alarm, NOTICES_MAX, Notice, bounded};
+use crate::candidate::{self, Proof, Refusal};
+use crate::command::{Basis, Change, Command, Grant, Rejection, Reply};
+use crate::event::{AtStake, Event, EventKind};
+use crate::lineage::Lineage;
+use crate::mutant::{self, Mutant};
+use crate::observation::{Sealed, Sequence};
+use crate::restore;
+use crate::state::{
     CloseReason, Closed, ClusterState, ControlState, HISTORY_MAX, Member, Operation, Phase, Stage,
     Tenure,
 };
-use super::sync::{SyncConfig, Uncovered};
-use super::types::{Epoch, GuardId, MemberName, WallMillis};
+use crate::sync::{SyncConfig, Uncovered};
 
 pub use spec::check as check_spec;
 
@@ -119,7 +120,7 @@ fn change(
             expect_closed(state, order.epoch)?;
             expect_promotable(state, &order.member)?;
             expect_member(state, &order.source.member)?;
-            super::catch_up::apply(state, order)
+            crate::catch_up::apply(state, order)
         }
         Change::NotePosition { expect_epoch, lsn } => {
             expect_open(state, *expect_epoch)?;
@@ -691,7 +692,7 @@ fn activate(
     if let Some(op) = &state.operation
         && op.epoch < epoch
     {
-        let outcome = super::operation::outcome(op, &member);
+        let outcome = crate::operation::outcome(op, &member);
         operation::finish(state, at, outcome);
     }
     Ok(APPLIED)
@@ -814,3 +815,6 @@ fn finish_sync_change(
     }
     Ok(APPLIED)
 }
+
+#[cfg(test)]
+mod tests;

@@ -5,9 +5,8 @@
 
 use std::cmp::Reverse;
 
+use quorate_types::{Epoch, Lsn, Timeline};
 use serde::{Deserialize, Serialize};
-
-use super::types::{Epoch, Lsn, Timeline};
 
 /// What a primary says of the archive. Of two statements the greater one is newer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -5,13 +5,12 @@
 
 use std::time::Duration;
 
+use quorate_types::{Lsn, Timeline, WallMillis, calendar};
 use serde::{Deserialize, Serialize};
 
-use super::calendar;
-use super::glance::span;
-use super::observation::Observations;
-use super::standby::{Following, STALE_MS};
-use super::types::{Lsn, Timeline, WallMillis};
+use crate::glance::span;
+use crate::observation::Observations;
+use crate::standby::{Following, STALE_MS};
 
 /// What the process for backups knows, as the member of its node sees it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -2,16 +2,16 @@
 
 use std::collections::BTreeSet;
 
+use quorate_types::{Epoch, Lsn, MemberName, WallMillis};
 use serde::{Deserialize, Serialize};
 
-use super::apply::unproven;
-use super::mutant::{self, Mutant};
-use super::observation::Sealed;
-use super::operation::wished;
-use super::rule::Rule;
-use super::state::{CloseReason, ClusterState, Operation, OperationKind, SynchronousMode, Tenure};
-use super::sync::{self, Uncovered};
-use super::types::{Epoch, Lsn, MemberName, WallMillis};
+use crate::apply::unproven;
+use crate::mutant::{self, Mutant};
+use crate::observation::Sealed;
+use crate::operation::wished;
+use crate::rule::Rule;
+use crate::state::{CloseReason, ClusterState, Operation, OperationKind, SynchronousMode, Tenure};
+use crate::sync::{self, Uncovered};
 
 /// Why nobody, or not this one, is granted the next epoch.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
@@ -299,3 +299,6 @@ fn check_lag(
         ),
     })
 }
+
+#[cfg(test)]
+mod tests;

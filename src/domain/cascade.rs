@@ -6,8 +6,9 @@
 
 use std::time::Duration;
 
-use super::desired::Upstream;
-use super::types::{BootTime, Epoch};
+use quorate_types::{BootTime, Epoch};
+
+use crate::desired::Upstream;
 
 /// How long nothing may be streamed from the upstream until it is left.
 pub const SILENT: Duration = Duration::from_secs(4);
@@ -118,8 +119,9 @@ impl Watch {
 
 #[cfg(test)]
 mod tests {
+    use quorate_types::MemberName;
+
     use super::*;
-    use crate::types::MemberName;
 
     fn at(seconds: u64) -> BootTime {
         BootTime::from_nanos(seconds * 1_000_000_000)

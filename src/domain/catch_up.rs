@@ -8,16 +8,16 @@
 //! nothing to the old primary. The WAL of the standby is a prefix of it and only grows: evidence from
 //! before the catch-up understates what the standby has, and stays safe to use.
 
+use quorate_types::{Epoch, MemberName};
 use serde::{Deserialize, Serialize};
 
-use super::candidate::{Refusal, evidence_problem};
-use super::command::{Rejection, Reply};
-use super::desired::FollowDuty;
-use super::lineage::Relation;
-use super::mutant::{self, Mutant};
-use super::observation::Sealed;
-use super::state::ClusterState;
-use super::types::{Epoch, MemberName};
+use crate::candidate::{Refusal, evidence_problem};
+use crate::command::{Rejection, Reply};
+use crate::desired::FollowDuty;
+use crate::lineage::Relation;
+use crate::mutant::{self, Mutant};
+use crate::observation::Sealed;
+use crate::state::ClusterState;
 
 /// The order to fetch WAL from another sealed member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,9 +1,9 @@
 //! Clusters that come and go, as the operator asks: what is remembered of those that were removed.
 
+use quorate_types::{ClusterName, Epoch, SystemId, WallMillis};
 use serde::{Deserialize, Serialize};
 
-use super::state::{ClusterSpec, ControlState};
-use super::types::{ClusterName, Epoch, SystemId, WallMillis};
+use crate::state::{ClusterSpec, ControlState};
 
 /// Most removed clusters that are remembered. Those whose name may be used again go first.
 pub const REMOVED_CLUSTERS_MAX: usize = 200;
@@ -29,7 +29,7 @@ pub struct RemovedCluster {
     /// with it.
     #[serde(default)]
     pub lifted: bool,
-    /// What the operator asked for, to create it again. Since [`super::level::Level::SECOND`].
+    /// What the operator asked for, to create it again. Since [`crate::level::Level::SECOND`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub spec: Option<Box<ClusterSpec>>,
 }

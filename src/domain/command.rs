@@ -3,25 +3,24 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quorate_types::{ClusterName, Epoch, GuardId, Lsn, MemberName, NodeName, SystemId, WallMillis};
 use serde::{Deserialize, Serialize};
 
-use super::access::AccessRejection;
-use super::adoption::{Adoption, AdoptionRefusal};
-use super::alarm::{Alarm, Notice};
-use super::candidate::Refusal;
-use super::catch_up::CatchUp;
-use super::clusters::ClustersChange;
-use super::lineage::Lineage;
-use super::membership::{MembershipChange, MembershipRefusal};
-use super::nodes::NodesRejection;
-use super::observation::Sealed;
-use super::observation::Sequence;
-use super::operation::{Later, Restart, Step};
-use super::rule::Rule;
-use super::state::{CloseReason, ClusterSpec, Outcome, Tags};
-use super::sync::SyncConfig;
-use super::token::Token;
-use super::types::{ClusterName, Epoch, GuardId, Lsn, MemberName, NodeName, SystemId, WallMillis};
+use crate::access::AccessRejection;
+use crate::adoption::{Adoption, AdoptionRefusal};
+use crate::alarm::{Alarm, Notice};
+use crate::candidate::Refusal;
+use crate::catch_up::CatchUp;
+use crate::clusters::ClustersChange;
+use crate::lineage::Lineage;
+use crate::membership::{MembershipChange, MembershipRefusal};
+use crate::nodes::NodesRejection;
+use crate::observation::{Sealed, Sequence};
+use crate::operation::{Later, Restart, Step};
+use crate::rule::Rule;
+use crate::state::{CloseReason, ClusterSpec, Outcome, Tags};
+use crate::sync::SyncConfig;
+use crate::token::Token;
 
 /// A command to one cluster.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -195,7 +194,7 @@ pub enum Change {
         by: String,
     },
     /// Has the cluster go on from data that was restored at a member. Since
-    /// [`super::level::Level::SECOND`].
+    /// [`crate::level::Level::SECOND`].
     StartRestore {
         /// The highest granted epoch.
         expect_epoch: Epoch,
@@ -249,7 +248,7 @@ pub enum Change {
         by: String,
     },
     /// Does what a request asks for, once: where it is made again it is answered as the first time.
-    /// Since [`super::level::Level::SECOND`].
+    /// Since [`crate::level::Level::SECOND`].
     Requested {
         /// By what it is known.
         token: Token,
@@ -360,7 +359,7 @@ pub enum Basis {
     },
     /// It may run on, and acknowledges no commit any more: of every synchronous configuration in
     /// force so many standbys are sealed that the others cannot confirm one. Only where the
-    /// specification allows it, and since [`super::level::Level::SECOND`].
+    /// specification allows it, and since [`crate::level::Level::SECOND`].
     Sealed,
 }
 

@@ -72,10 +72,11 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for Common<T> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::command::Change;
-    use super::super::fixture_test::{Bench, cluster};
-    use super::super::state::ControlState;
-    use super::super::types::ClusterName;
+    use quorate_types::ClusterName;
+
+    use crate::command::Change;
+    use crate::fixture::{Bench, cluster};
+    use crate::state::ControlState;
 
     #[test]
     fn a_command_copies_the_cluster_that_it_changes_and_no_other() {

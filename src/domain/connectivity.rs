@@ -5,9 +5,8 @@
 
 use std::collections::BTreeSet;
 
+use quorate_types::{Epoch, MemberName};
 use serde::{Deserialize, Serialize};
-
-use super::types::{Epoch, MemberName};
 
 /// A standby's view of the network.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

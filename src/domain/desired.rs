@@ -1,9 +1,10 @@
 //! What the agreed state asks of one member.
 
-use super::lineage::Lineage;
-use super::state::{ClusterState, Phase, Stage};
-use super::sync::SyncConfig;
-use super::types::{Epoch, GuardId, MemberName, NodeName, SystemId};
+use quorate_types::{Epoch, GuardId, MemberName, NodeName, SystemId};
+
+use crate::lineage::Lineage;
+use crate::state::{ClusterState, Phase, Stage};
+use crate::sync::SyncConfig;
 
 /// What one member has to be.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -234,12 +235,15 @@ fn upstream(state: &ClusterState, member: &MemberName, primary: &MemberName) -> 
 }
 
 fn sources(state: &ClusterState, member: &MemberName, primary: &MemberName) -> Vec<Upstream> {
-    let serves = |(name, m): &(&MemberName, &super::state::Member)| {
+    let serves = |(name, m): &(&MemberName, &crate::state::Member)| {
         m.tags.clonefrom && *name != member && *name != primary
     };
-    let source = |(name, m): (&MemberName, &super::state::Member)| Upstream {
+    let source = |(name, m): (&MemberName, &crate::state::Member)| Upstream {
         member: name.clone(),
         address: m.address.clone(),
     };
     state.members.iter().filter(serves).map(source).collect()
 }
+
+#[cfg(test)]
+mod tests;

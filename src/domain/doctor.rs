@@ -29,10 +29,11 @@ mod remedy;
 use std::fmt;
 use std::time::Duration;
 
-use super::observation::{Observations, Observed};
-use super::present::Present;
-use super::state::ClusterState;
-use super::types::{BootTime, ClusterName, MemberName, WallMillis};
+use quorate_types::{BootTime, ClusterName, MemberName, WallMillis};
+
+use crate::observation::{Observations, Observed};
+use crate::present::Present;
+use crate::state::ClusterState;
 
 pub use group::{Voter, group};
 pub use proxy::proxies;
@@ -213,3 +214,6 @@ pub fn members(patient: &Patient<'_>) -> Vec<Diagnosis> {
     }
     found
 }
+
+#[cfg(test)]
+mod tests;

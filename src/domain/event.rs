@@ -1,15 +1,15 @@
 //! What happened to a cluster, for operators: typed, ordered, kept in the replicated history.
 
+use quorate_types::{Epoch, Lsn, MemberName, NodeName, SystemId, WallMillis};
 use serde::{Deserialize, Serialize};
 
-use super::access::Caller;
-use super::alarm::{Alarm, AlarmCode, NoticeCode};
-use super::generation::Generation;
-use super::rescue::Source;
-use super::specification::SpecChange;
-use super::state::{CloseReason, Operation, OperationKind, Outcome};
-use super::sync::{SyncConfig, Uncovered};
-use super::types::{Epoch, Lsn, MemberName, NodeName, SystemId, WallMillis};
+use crate::access::Caller;
+use crate::alarm::{Alarm, AlarmCode, NoticeCode};
+use crate::generation::Generation;
+use crate::rescue::Source;
+use crate::specification::SpecChange;
+use crate::state::{CloseReason, Operation, OperationKind, Outcome};
+use crate::sync::{SyncConfig, Uncovered};
 
 /// One change of state.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

@@ -5,16 +5,17 @@
 
 use std::collections::BTreeSet;
 
-use super::alarm::NoticeCode;
-use super::candidate::Refusal;
-use super::doctor::{Diagnosis, HAS_ENDED, Patient};
-use super::event::EventKind;
-use super::observation::{Condition, Data, Report};
-use super::plan::Finding;
-use super::present::{Hearing, Primary};
-use super::rule::Rule;
-use super::state::Stage;
-use super::types::MemberName;
+use quorate_types::MemberName;
+
+use crate::alarm::NoticeCode;
+use crate::candidate::Refusal;
+use crate::doctor::{Diagnosis, HAS_ENDED, Patient};
+use crate::event::EventKind;
+use crate::observation::{Condition, Data, Report};
+use crate::plan::Finding;
+use crate::present::{Hearing, Primary};
+use crate::rule::Rule;
+use crate::state::Stage;
 
 /// How long ago a hook may have declined a promotion to be the reason why there is no primary, in
 /// milliseconds.
@@ -36,7 +37,7 @@ pub struct Reason {
 /// Everything that stands in the way of the next step, and what is wrong with members.
 pub fn explain(p: &Patient<'_>, findings: &[Finding]) -> Vec<Reason> {
     // The planner takes a standby cluster for one that waits for an adoption.
-    let is_standby = super::standby::StandbyCluster::of(&p.present()).is_some();
+    let is_standby = crate::standby::StandbyCluster::of(&p.present()).is_some();
     let mut reasons: Vec<Reason> = findings
         .iter()
         .filter(|finding| decided(finding) && !is_standby)
@@ -68,7 +69,7 @@ pub fn explain(p: &Patient<'_>, findings: &[Finding]) -> Vec<Reason> {
             member: Some(member.clone()),
         });
     }
-    for found in super::doctor::members(p) {
+    for found in crate::doctor::members(p) {
         let reason = of_member(found);
         if !reasons.iter().any(|r| r.text == reason.text) {
             reasons.push(reason);
@@ -228,7 +229,7 @@ fn missed(p: &Patient<'_>, missing: BTreeSet<&MemberName>) -> String {
 fn keeps_from_running(report: &Report) -> Option<(&str, Option<&'static str>)> {
     let alarms = report.alarms.iter().map(|a| &a.text);
     let said: Vec<&str> = report.problems.iter().chain(alarms).map(String::as_str).collect();
-    let known = said.iter().find_map(|text| Some((*text, Some(super::doctor::remedy(text)?))));
+    let known = said.iter().find_map(|text| Some((*text, Some(crate::doctor::remedy(text)?))));
     let ended = || said.iter().find(|text| text.starts_with(HAS_ENDED)).map(|text| (*text, None));
     known.or_else(ended)
 }
@@ -257,5 +258,4 @@ fn at_stake(p: &Patient<'_>) -> Option<String> {
 }
 
 #[cfg(test)]
-#[path = "explain_test.rs"]
 mod tests;

@@ -10,13 +10,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use quorate_types::{BootTime, ClusterName, Epoch, GuardId, Lsn, MemberName};
 use serde::{Deserialize, Serialize};
 
-use super::lease::{HolderLease, Timing};
-use super::mutant::{self, Mutant};
-use super::observation::Sealed;
-use super::state::{ClusterState, Stage, Tenure};
-use super::types::{BootTime, ClusterName, Epoch, GuardId, Lsn, MemberName};
+use crate::lease::{HolderLease, Timing};
+use crate::mutant::{self, Mutant};
+use crate::observation::Sealed;
+use crate::state::{ClusterState, Stage, Tenure};
 
 /// Pause after a round of questions that had no success.
 pub const RETRY: Duration = Duration::from_millis(200);
@@ -249,3 +249,6 @@ pub fn doubt(state: &mut ClusterState) {
     }
     tenure.failsafe = true;
 }
+
+#[cfg(test)]
+mod tests;

@@ -4,24 +4,25 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::apply::{Position, apply};
-use super::command::{Basis, Change, Command, Grant, Rejection, Reply};
-use super::desired::FollowDuty;
-use super::invariants;
-use super::lease::LeaderLedger;
-use super::level::Level;
-use super::lineage::Lineage;
-use super::observation::{
+use quorate_types::space::Disks;
+use quorate_types::{
+    BootTime, ClusterName, Epoch, GuardId, Lsn, MemberName, NodeName, SystemId, WallMillis,
+};
+
+use crate::apply::{Position, apply};
+use crate::command::{Basis, Change, Command, Grant, Rejection, Reply};
+use crate::desired::FollowDuty;
+use crate::invariants;
+use crate::lease::LeaderLedger;
+use crate::level::Level;
+use crate::lineage::Lineage;
+use crate::observation::{
     About, Condition, Confirmed, Data, Fencing, Observations, PrimaryView, Progress, Report,
     Sealed, Sequence, StandbyProgress, StandbyView,
 };
-use super::plan::{Plan, plan};
-use super::space::Disks;
-use super::state::{CloseReason, ClusterSpec, ClusterState, ControlState, SynchronousMode, Tags};
-use super::sync::SyncConfig;
-use super::types::{
-    BootTime, ClusterName, Epoch, GuardId, Lsn, MemberName, NodeName, SystemId, WallMillis,
-};
+use crate::plan::{Plan, plan};
+use crate::state::{CloseReason, ClusterSpec, ClusterState, ControlState, SynchronousMode, Tags};
+use crate::sync::SyncConfig;
 
 /// The system identifier of every cluster here.
 pub const SYSTEM: SystemId = SystemId(7_000_000_000_000_000_001);

@@ -9,13 +9,14 @@
 
 use std::collections::BTreeMap;
 
-use super::level::Level;
-use super::lineage::Entry;
-use super::mutant::{self, Mutant};
-use super::observation::{Condition, Sealed};
-use super::place::Reached;
-use super::state::{ClusterState, Phase};
-use super::types::{Epoch, Lsn, MemberName};
+use quorate_types::{Epoch, Lsn, MemberName};
+
+use crate::level::Level;
+use crate::lineage::Entry;
+use crate::mutant::{self, Mutant};
+use crate::observation::{Condition, Sealed};
+use crate::place::Reached;
+use crate::state::{ClusterState, Phase};
 
 /// `XLOG_BLCKSZ`.
 const PAGE_BYTES: u64 = 8192;

@@ -49,5 +49,4 @@ impl Glance {
 }
 
 #[cfg(test)]
-#[path = "glance/tests.rs"]
 mod tests;

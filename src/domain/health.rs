@@ -11,8 +11,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::alarm::{Alarm, AlarmCode};
-use super::types::{BootTime, Lsn};
+use quorate_types::{BootTime, Lsn};
+
+use crate::alarm::{Alarm, AlarmCode};
 
 /// What is asked of the server, each by itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -518,3 +519,6 @@ fn refused(question: Question) -> &'static str {
         Question::Write => "writes are refused",
     }
 }
+
+#[cfg(test)]
+mod tests;

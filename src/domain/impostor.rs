@@ -6,10 +6,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::mutant::{self, Mutant};
-use super::observation::{Condition, Observed, PrimaryView};
-use super::plan::FRESH;
-use super::types::{BootTime, Lsn, MemberName};
+use quorate_types::{BootTime, Lsn, MemberName};
+
+use crate::mutant::{self, Mutant};
+use crate::observation::{Condition, Observed, PrimaryView};
+use crate::plan::FRESH;
 
 /// How long the reports must disagree. A late report or a reconnecting standby explains a shorter disagreement.
 pub const DISAGREEMENT_MIN: Duration = Duration::from_secs(5);

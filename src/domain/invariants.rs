@@ -13,9 +13,10 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use super::command::{Basis, Change, Command};
-use super::state::{ClusterSpec, ClusterState, ControlState, Phase, Stage};
-use super::types::{ClusterName, Epoch, MemberName};
+use quorate_types::{ClusterName, Epoch, MemberName};
+
+use crate::command::{Basis, Change, Command};
+use crate::state::{ClusterSpec, ClusterState, ControlState, Phase, Stage};
 
 /// A broken invariant.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -283,9 +284,9 @@ fn peers_are_others(s: &ClusterState) -> Result<(), String> {
 fn histories_bounded(s: &ClusterState) -> Result<(), String> {
     let in_order = s.history.iter().zip(s.history.iter().skip(1)).all(|(a, b)| a.id < b.id);
     let last_fits = s.history.back().is_none_or(|e| e.id + 1 == s.next_event);
-    let bounded = s.history.len() <= super::state::HISTORY_MAX
-        && s.finished.len() <= super::state::OPERATIONS_MAX
-        && s.requests.len() <= super::token::REQUESTS_MAX;
+    let bounded = s.history.len() <= crate::state::HISTORY_MAX
+        && s.finished.len() <= crate::state::OPERATIONS_MAX
+        && s.requests.len() <= crate::token::REQUESTS_MAX;
     if in_order && last_fits && bounded {
         Ok(())
     } else {
@@ -313,7 +314,7 @@ fn operations_in_place(s: &ClusterState) -> Result<(), String> {
     }
     match s.scheduled.iter().find(|(id, op)| op.id != **id || op.scheduled_for().is_none()) {
         Some((id, _)) => Err(format!("operation {id} is not scheduled")),
-        None if s.scheduled.len() > super::operation::SCHEDULED_MAX => {
+        None if s.scheduled.len() > crate::operation::SCHEDULED_MAX => {
             Err(format!("{} are scheduled", s.scheduled.len()))
         }
         None => Ok(()),
@@ -325,11 +326,14 @@ fn revisions_in_order(s: &ClusterState) -> Result<(), String> {
     let in_order = numbers.windows(2).all(|pair| pair[0] + 1 == pair[1]);
     let newest = s.spec_history.back();
     let in_force = newest.is_none_or(|r| r.revision == s.spec_revision && r.spec == s.spec);
-    let bounded = numbers.len() <= super::specification::REVISIONS_MAX;
+    let bounded = numbers.len() <= crate::specification::REVISIONS_MAX;
     if in_order && in_force && bounded { Ok(()) } else { Err(format!("{numbers:?}")) }
 }
 
 /// Why a specification makes no sense, if so.
 pub fn spec_problem(spec: &ClusterSpec) -> Option<String> {
-    super::specification::unsound(spec).map(|problem| problem.to_string())
+    crate::specification::unsound(spec).map(|problem| problem.to_string())
 }
+
+#[cfg(test)]
+mod tests;

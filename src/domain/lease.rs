@@ -8,10 +8,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use quorate_types::{BootTime, ClusterName, Epoch};
 use serde::{Deserialize, Serialize};
 
-use super::mutant::{self, Mutant};
-use super::types::{BootTime, ClusterName, Epoch};
+use crate::mutant::{self, Mutant};
 
 /// The times of the lease protocol. One set for a whole cluster, agreed on through Raft.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

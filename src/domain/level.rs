@@ -8,7 +8,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::command::Reply;
+use crate::command::Reply;
 
 /// A level: everything up to it may be used.
 #[derive(
@@ -58,8 +58,8 @@ pub fn apply(level: &mut Level, command: Raise) -> Reply {
 
 #[cfg(test)]
 mod tests {
-    use super::super::ControlState;
     use super::*;
+    use crate::ControlState;
 
     #[test]
     fn it_only_rises_and_the_first_is_not_written() {

@@ -21,7 +21,6 @@ pub mod apply;
 pub mod archive;
 mod asked;
 pub mod backup;
-pub mod calendar;
 pub mod candidate;
 pub mod cascade;
 pub mod catalogue;
@@ -60,77 +59,20 @@ pub mod reconcile;
 pub mod record;
 pub mod rescue;
 pub mod restore;
-pub mod space;
 pub mod specification;
 pub mod standby;
 pub mod state;
 pub mod sync;
 pub mod token;
-pub mod types;
 pub mod view;
 
 pub use apply::{Position, apply};
 pub use command::{Command, Rejection, Reply};
 pub use state::{ClusterState, ControlState};
 
-#[cfg(test)]
-mod adoption_test;
-#[cfg(test)]
-mod apply_test;
-#[cfg(test)]
-mod candidate_property_test;
-#[cfg(test)]
-mod candidate_test;
-#[cfg(test)]
-mod desired_test;
-#[cfg(test)]
-mod doctor_test;
-#[cfg(test)]
-mod early_test;
-#[cfg(test)]
-mod failsafe_peers_test;
-#[cfg(test)]
-mod failsafe_test;
-#[cfg(test)]
-mod failsafe_walk_test;
 #[cfg(any(test, feature = "fixture"))]
 #[allow(missing_docs, clippy::new_without_default)]
-pub mod fixture_test;
+pub mod fixture;
+
 #[cfg(test)]
-mod health_test;
-#[cfg(test)]
-mod invariants_test;
-#[cfg(test)]
-mod jobs_test;
-#[cfg(test)]
-mod lease_test;
-#[cfg(test)]
-mod loss_test;
-#[cfg(test)]
-mod membership_test;
-#[cfg(test)]
-mod operation_test;
-#[cfg(test)]
-mod partition_test;
-#[cfg(test)]
-mod plan_modes_test;
-#[cfg(test)]
-mod plan_test;
-#[cfg(test)]
-mod readiness_test;
-#[cfg(test)]
-mod reconcile_test;
-#[cfg(test)]
-mod rescue_test;
-#[cfg(test)]
-mod space_test;
-#[cfg(test)]
-mod spec_test;
-#[cfg(test)]
-mod sync_property_test;
-#[cfg(test)]
-mod sync_test;
-#[cfg(test)]
-mod version_test;
-#[cfg(test)]
-mod witnesses_test;
+mod tests;

@@ -6,9 +6,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::observation::Observations;
-use super::state::ClusterSpec;
-use super::types::{BootTime, MemberName};
+use quorate_types::{BootTime, MemberName};
+
+use crate::observation::Observations;
+use crate::state::ClusterSpec;
 
 /// Settings that name libraries to load (PostgreSQL manual, section 20.11.4), and whether they are
 /// looked for in `$libdir/plugins` only.
@@ -114,8 +115,8 @@ mod tests {
     fn only_what_is_known_to_be_missing_is_told() {
         use std::collections::BTreeSet;
 
-        use super::super::fixture_test::{Leader, spec, standby};
-        use super::super::state::SynchronousMode;
+        use crate::fixture::{Leader, spec, standby};
+        use crate::state::SynchronousMode;
 
         let mut leader = Leader::new();
         for (name, has) in

@@ -4,10 +4,10 @@
 //! of a timeline is its epoch, and no two promotions share an epoch, a lineage of a member can be
 //! read from its `.history` file.
 
+use quorate_types::{Epoch, Lsn};
 use serde::{Deserialize, Serialize};
 
-use super::mutant::{self, Mutant};
-use super::types::{Epoch, Lsn};
+use crate::mutant::{self, Mutant};
 
 /// Where an epoch begins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

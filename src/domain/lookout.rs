@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use super::types::Epoch;
+use quorate_types::Epoch;
 
 /// How often a standby knocks.
 pub const EVERY: Duration = Duration::from_millis(250);

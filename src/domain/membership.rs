@@ -11,10 +11,10 @@
 //! barrier it counts, and is waited for, like everybody else. The primary itself, which alone has
 //! what an asynchronous configuration acknowledged, is never removed.
 
+use quorate_types::{ClusterName, Epoch, MemberName, NodeName, WallMillis};
 use serde::{Deserialize, Serialize};
 
-use super::rule::Rule;
-use super::types::{ClusterName, Epoch, MemberName, NodeName, WallMillis};
+use crate::rule::Rule;
 
 /// Most removed names that a cluster remembers; the oldest is forgotten first.
 pub const REMOVED_MAX: usize = 256;
@@ -241,3 +241,6 @@ impl MembershipRefusal {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

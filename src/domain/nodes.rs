@@ -19,9 +19,8 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use quorate_types::{NodeId, NodeName, WallMillis};
 use serde::{Deserialize, Serialize};
-
-use super::types::{NodeId, NodeName, WallMillis};
 
 pub use rules::{NodesRejection, apply};
 pub use step::{Group, LAG_ENTRIES_MAX, Step, next_step, waiting};

@@ -4,28 +4,28 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
-
-use super::adoption::Adoptable;
-use super::alarm::{Alarm, Notice};
-use super::archive::Archived;
-use super::backup::Coverage;
-use super::catch_up::CatchUp;
-use super::connectivity::Connectivity;
-use super::flushed::FlushMarks;
-use super::impostor::Impostors;
-use super::level::Level;
-use super::lineage::Lineage;
-use super::mutant::{self, Mutant};
-use super::plan::GAVE_UP_FOR;
-use super::readiness::AUTOMATIC_RESTART;
-use super::space::{Aside, Disks};
-use super::specification::SettingsReport;
-use super::state::{CloseReason, ClusterState, Stage};
-use super::sync::SyncConfig;
-use super::types::{
+use quorate_types::space::{Aside, Disks};
+use quorate_types::{
     BootTime, Epoch, GuardId, Lsn, MemberName, OpenTransaction, SystemId, WallMillis,
 };
+use serde::{Deserialize, Serialize};
+
+use crate::adoption::Adoptable;
+use crate::alarm::{Alarm, Notice};
+use crate::archive::Archived;
+use crate::backup::Coverage;
+use crate::catch_up::CatchUp;
+use crate::connectivity::Connectivity;
+use crate::flushed::FlushMarks;
+use crate::impostor::Impostors;
+use crate::level::Level;
+use crate::lineage::Lineage;
+use crate::mutant::{self, Mutant};
+use crate::plan::GAVE_UP_FOR;
+use crate::readiness::AUTOMATIC_RESTART;
+use crate::specification::SettingsReport;
+use crate::state::{CloseReason, ClusterState, Stage};
+use crate::sync::SyncConfig;
 
 /// A sealed member: it takes no WAL of an epoch below its promise, and its position is final.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

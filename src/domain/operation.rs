@@ -4,11 +4,11 @@
 //! under way. Jobs concern one member, which stays what it is: at most one a member. What is to
 //! begin later is scheduled.
 
+use quorate_types::{GuardId, MemberName, WallMillis};
 use serde::{Deserialize, Serialize};
 
-use super::event::EventKind;
-use super::state::{ClusterState, Operation, OperationKind, Outcome};
-use super::types::{GuardId, MemberName, WallMillis};
+use crate::event::EventKind;
+use crate::state::{ClusterState, Operation, OperationKind, Outcome};
 
 /// Most operations that may be scheduled at once.
 pub const SCHEDULED_MAX: usize = 32;
@@ -231,3 +231,6 @@ impl ClusterState {
         matches!(job.kind, OperationKind::Reload { .. }).then_some(job.id)
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,9 +1,10 @@
 //! What an agent knows of a member of its own node at one moment. It is shown by that node, and never
 //! sent: what others are told is in [`Report`].
 
-use super::lease::HolderLease;
-use super::observation::Report;
-use super::types::{BootTime, ClusterName, Epoch, Lsn, MemberName, OpenTransaction, Tags};
+use quorate_types::{BootTime, ClusterName, Epoch, Lsn, MemberName, OpenTransaction, Tags};
+
+use crate::lease::HolderLease;
+use crate::observation::Report;
 
 /// A member of this node.
 #[derive(Debug, Clone, PartialEq)]

@@ -4,12 +4,12 @@
 //! yet. And data that is there may be that of long ago, where an old volume appeared above newer
 //! data, or was restored. Both are judged by what the member remembers, which lies elsewhere.
 
+use quorate_types::{Epoch, Lsn};
 use serde::{Deserialize, Serialize};
 
-use super::desired::Desired;
-use super::lineage::{Lineage, Relation};
-use super::record::MemberRecord;
-use super::types::{Epoch, Lsn};
+use crate::desired::Desired;
+use crate::lineage::{Lineage, Relation};
+use crate::record::MemberRecord;
 
 /// Where a directory lies, as it is known again after a restart of the machine: device names and
 /// the order of mounts may change. What the machine does not tell is empty.
@@ -130,9 +130,10 @@ impl Reached {
 
 #[cfg(test)]
 mod tests {
-    use super::super::fixture_test::{cluster, m};
-    use super::super::types::SystemId;
+    use quorate_types::SystemId;
+
     use super::*;
+    use crate::fixture::{cluster, m};
 
     fn place(uuid: &str, id: u64, source: &str, path: &str) -> Place {
         Place { uuid: uuid.into(), id, source: source.into(), path: path.into() }

@@ -30,12 +30,13 @@ mod witnesses;
 use std::ops::ControlFlow;
 use std::time::Duration;
 
-use super::command::Change;
-use super::lease::LeaderLedger;
-use super::observation::{Condition, Observations, Observed};
-use super::present::Present;
-use super::state::{ClusterState, Phase, Tenure};
-use super::types::{BootTime, ClusterName, MemberName, WallMillis};
+use quorate_types::{BootTime, ClusterName, MemberName, WallMillis};
+
+use crate::command::Change;
+use crate::lease::LeaderLedger;
+use crate::observation::{Condition, Observations, Observed};
+use crate::present::Present;
+use crate::state::{ClusterState, Phase, Tenure};
 pub use adoption::adoption_check;
 pub use finding::Finding;
 pub use jobs::progress;
@@ -180,10 +181,10 @@ impl<'a> Pass<'a> {
     }
 }
 
-fn tenure_guard(state: &ClusterState) -> super::types::GuardId {
+fn tenure_guard(state: &ClusterState) -> quorate_types::GuardId {
     match &state.tenure {
         Some(t) => t.guard.clone(),
-        None => super::types::GuardId::from_bytes([0; 16]),
+        None => quorate_types::GuardId::from_bytes([0; 16]),
     }
 }
 
@@ -203,3 +204,6 @@ fn fresh<'a>(
 ) -> Option<&'a Observed> {
     observed.members.get(member).filter(|o| now.since(o.at) <= FRESH)
 }
+
+#[cfg(test)]
+pub(crate) mod tests;

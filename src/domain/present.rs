@@ -8,12 +8,13 @@
 use std::fmt;
 use std::time::Duration;
 
-use super::alarm::{Alarm, AlarmCode};
-use super::observation::{Condition, Observations, Observed, PrimaryView, Progress, StandbyView};
-use super::plan::FRESH;
-use super::state::{ClusterState, Stage, Tenure};
-use super::sync::SyncConfig;
-use super::types::{BootTime, MemberName};
+use quorate_types::{BootTime, MemberName};
+
+use crate::alarm::{Alarm, AlarmCode};
+use crate::observation::{Condition, Observations, Observed, PrimaryView, Progress, StandbyView};
+use crate::plan::FRESH;
+use crate::state::{ClusterState, Stage, Tenure};
+use crate::sync::SyncConfig;
 
 /// How long after its election a leader may not have heard of a member: agents find a new leader
 /// within a second or two.
@@ -328,5 +329,4 @@ impl<'a> Present<'a> {
 }
 
 #[cfg(test)]
-#[path = "present_test.rs"]
 mod tests;

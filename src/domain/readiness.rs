@@ -6,9 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::alarm::{Alarm, AlarmCode};
-use super::observation::Report;
-use super::types::{BootTime, MemberName};
+use quorate_types::{BootTime, MemberName};
+
+use crate::alarm::{Alarm, AlarmCode};
+use crate::observation::Report;
 
 /// The requester of restarts that the leader starts for replaced binaries.
 pub const AUTOMATIC_RESTART: &str = "quorate (binaries replaced)";
@@ -201,3 +202,6 @@ fn lacks_wal_sender(alarm: &Alarm) -> bool {
 fn unreachable_peer(alarm: &Alarm) -> Option<&str> {
     alarm.subject.strip_prefix(REPLICATION).filter(|_| alarm.code == AlarmCode::ReadinessCheck)
 }
+
+#[cfg(test)]
+mod tests;

@@ -3,15 +3,16 @@
 //! Pure: the agent reads the clock and its processes, and carries the action out. Every path to
 //! being primary goes through [`Action::Accept`] and [`Action::Promote`] here.
 
-use super::desired::{Desired, FollowDuty, PrimaryDuty};
-use super::lease::HolderLease;
-use super::lineage::Relation;
-use super::mutant::{self, Mutant};
-use super::observation::{Confirmed, Data, Sealed};
-use super::record::{DataMark, MemberRecord};
-use super::state::Stage;
-use super::sync::SyncConfig;
-use super::types::{BootTime, Epoch, GuardId, MemberName, SystemId};
+use quorate_types::{BootTime, Epoch, GuardId, MemberName, SystemId};
+
+use crate::desired::{Desired, FollowDuty, PrimaryDuty};
+use crate::lease::HolderLease;
+use crate::lineage::Relation;
+use crate::mutant::{self, Mutant};
+use crate::observation::{Confirmed, Data, Sealed};
+use crate::record::{DataMark, MemberRecord};
+use crate::state::Stage;
+use crate::sync::SyncConfig;
 
 /// What a member is, as its agent knows it.
 #[derive(Debug, Clone, PartialEq)]
@@ -557,3 +558,6 @@ fn diverged(duty: &FollowDuty, local: &Local) -> Action {
         Action::Rewind(duty.clone())
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,14 +1,14 @@
 //! What a member remembers of itself across every restart: written and synced before it matters.
 
+use quorate_types::{ClusterName, Epoch, GuardId, Lsn, MemberName, SystemId};
 use serde::{Deserialize, Serialize};
 
-use super::adoption::Adopted;
-use super::generation::Generation;
-use super::mutant::{self, Mutant};
-use super::observation::Data;
-use super::place::{Part, Place, Reached};
-use super::restore::Displaced;
-use super::types::{ClusterName, Epoch, GuardId, Lsn, MemberName, SystemId};
+use crate::adoption::Adopted;
+use crate::generation::Generation;
+use crate::mutant::{self, Mutant};
+use crate::observation::Data;
+use crate::place::{Part, Place, Reached};
+use crate::restore::Displaced;
 
 /// The durable record of a member. It lies beside the data directory, never in it, so that a
 /// rewind or a clone does not replace it.
@@ -245,8 +245,8 @@ fn keep_last<T>(all: &mut Vec<T>, newest: T, most: usize) {
 
 #[cfg(test)]
 mod tests {
-    use super::super::fixture_test::{cluster, m};
     use super::*;
+    use crate::fixture::{cluster, m};
 
     #[test]
     fn data_of_an_own_epoch_that_was_put_back_was_not_promoted_by_hand() {

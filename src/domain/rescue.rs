@@ -17,14 +17,14 @@
 
 use std::collections::BTreeSet;
 
+use quorate_types::{Epoch, MemberName, NodeName, WallMillis};
 use serde::{Deserialize, Serialize};
 
-use super::alarm::bounded;
-use super::apply::{close, record};
-use super::event::EventKind;
-use super::generation::Generation;
-use super::state::{CloseReason, ClusterState, ControlState, Phase};
-use super::types::{Epoch, MemberName, NodeName, WallMillis};
+use crate::alarm::bounded;
+use crate::apply::{close, record};
+use crate::event::EventKind;
+use crate::generation::Generation;
+use crate::state::{CloseReason, ClusterState, ControlState, Phase};
 
 /// How far the epoch is raised above all that is known: what a member was granted alone, which does
 /// not answer or has lost its record of it, must not be granted again. Each is a promotion that
@@ -106,9 +106,9 @@ fn doubt(cluster: &mut ClusterState, recovery: &Recovery) {
         // A stop that was proven is one of this epoch; a later one may have been granted since.
         tenure.stopped = false;
     }
-    super::failsafe::doubt(cluster);
+    crate::failsafe::doubt(cluster);
     // A switchover under way was one of an epoch that is over.
-    super::apply::abandon_operation(cluster, recovery.at, "the control plane was recovered");
+    crate::apply::abandon_operation(cluster, recovery.at, "the control plane was recovered");
     let is_lost = |node: &NodeName| recovery.lost.iter().any(|lost| lost == node.as_str());
     let on_lost = cluster.members.iter().filter(|(_, m)| is_lost(&m.node));
     let lost = on_lost.map(|(name, _)| name.clone()).collect();
@@ -128,3 +128,6 @@ impl ClusterState {
         self.verify.is_some() && self.phase != Phase::Running && known > Epoch(1)
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -11,15 +11,15 @@
 //! Until that grant it can be called off. Then the member puts its own data back: it may be what covers
 //! the epoch before.
 
+use quorate_types::{Epoch, MemberName};
 use serde::{Deserialize, Serialize};
 
-use super::command::{Grant, Rejection};
-use super::desired::Desired;
-use super::observation::{Data, Restored};
-use super::place::Reached;
-use super::record::{DataMark, MemberRecord};
-use super::state::{ClusterState, Operation, OperationKind};
-use super::types::{Epoch, MemberName};
+use crate::command::{Grant, Rejection};
+use crate::desired::Desired;
+use crate::observation::{Data, Restored};
+use crate::place::Reached;
+use crate::record::{DataMark, MemberRecord};
+use crate::state::{ClusterState, Operation, OperationKind};
 
 /// What a record said of data that was put aside for restored data, for as long as it may come back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -142,5 +142,4 @@ pub(super) fn expect_restored(state: &ClusterState, grant: &Grant) -> Result<(),
 }
 
 #[cfg(test)]
-#[path = "restore_test.rs"]
 mod tests;

@@ -1,7 +1,7 @@
 //! The specification of a cluster as it changes: its revisions, what differs between two of them,
 //! and what members say of the one that they run with.
 //!
-//! Pure. What a specification is stands in [`super::state`]; `apply::spec` changes it. Below are its
+//! Pure. What a specification is stands in [`crate::state`]; `apply::spec` changes it. Below are its
 //! keys, and what can be wrong with their values.
 
 pub mod access;
@@ -27,9 +27,10 @@ pub use settings::{
 
 pub use stored::{Destination, Merged, STORED_FILE, StoredSpec};
 
-use super::alarm::bounded;
-use super::state::{ClusterSpec, SynchronousMode};
-use super::types::WallMillis;
+use quorate_types::WallMillis;
+
+use crate::alarm::bounded;
+use crate::state::{ClusterSpec, SynchronousMode};
 
 /// Most revisions of a specification that are kept, the newest included.
 pub const REVISIONS_MAX: usize = 10;
@@ -206,7 +207,7 @@ impl SettingsReport {
     }
 }
 
-impl super::state::ClusterState {
+impl crate::state::ClusterState {
     /// Whether the revision in force is one that nobody asked for: a refused one was taken back.
     pub fn is_rolled_back(&self) -> bool {
         let last = self.spec_history.back();
@@ -341,5 +342,4 @@ pub fn mode_name(mode: SynchronousMode) -> &'static str {
 }
 
 #[cfg(test)]
-#[path = "specification_test.rs"]
 mod tests;

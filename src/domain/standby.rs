@@ -3,13 +3,13 @@
 //! The backup process runs their PostgreSQL, so their agents report it as down. This module reads the backup process's
 //! part of a report instead. It is for display and for routing reads; no leadership decision uses it.
 
+use quorate_types::{Lsn, MemberName, Timeline};
 use serde::{Deserialize, Serialize};
 
-use super::backup::Coverage;
-use super::observation::Report;
-use super::present::Present;
-use super::state::Phase;
-use super::types::{Lsn, MemberName, Timeline};
+use crate::backup::Coverage;
+use crate::observation::Report;
+use crate::present::Present;
+use crate::state::Phase;
 
 /// The backup process reports every second. An older statement means that it hangs or has exited.
 pub(crate) const STALE_MS: u64 = 20_000;

@@ -7,25 +7,25 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
-use super::access::Access;
-use super::adoption::Adopted;
-use super::alarm::Alarm;
-use super::clusters::RemovedCluster;
-use super::common::Common;
-use super::event::Event;
-use super::lease::Timing;
-use super::level::Level;
-use super::lineage::Lineage;
-use super::membership::{Leaving, Removed};
-use super::nodes::Nodes;
-use super::observation::Sequence;
-use super::operation::Later;
-use super::rescue::Verify;
-use super::specification::{DatabaseSpec, RoleSpec, SpecRevision};
-use super::sync::SyncConfig;
-use super::token::Answered;
-pub use super::types::Tags;
-use super::types::{ClusterName, Epoch, GuardId, Lsn, MemberName, NodeName, SystemId, WallMillis};
+use crate::access::Access;
+use crate::adoption::Adopted;
+use crate::alarm::Alarm;
+use crate::clusters::RemovedCluster;
+use crate::common::Common;
+use crate::event::Event;
+use crate::lease::Timing;
+use crate::level::Level;
+use crate::lineage::Lineage;
+use crate::membership::{Leaving, Removed};
+use crate::nodes::Nodes;
+use crate::observation::Sequence;
+use crate::operation::Later;
+use crate::rescue::Verify;
+use crate::specification::{DatabaseSpec, RoleSpec, SpecRevision};
+use crate::sync::SyncConfig;
+use crate::token::Answered;
+pub use quorate_types::Tags;
+use quorate_types::{ClusterName, Epoch, GuardId, Lsn, MemberName, NodeName, SystemId, WallMillis};
 
 /// Most events that a cluster's history keeps; the oldest go first.
 pub const HISTORY_MAX: usize = 400;
@@ -89,7 +89,7 @@ pub struct ClusterState {
     #[serde(default = "first_revision")]
     pub spec_revision: u64,
     /// The latest revisions, oldest first, the one in force included once it was changed. Bounded by
-    /// [`super::specification::REVISIONS_MAX`].
+    /// [`crate::specification::REVISIONS_MAX`].
     #[serde(default)]
     pub spec_history: VecDeque<SpecRevision>,
     /// How far the cluster has come to life.
@@ -137,7 +137,7 @@ pub struct ClusterState {
     /// Finished operations, oldest first, bounded by [`OPERATIONS_MAX`].
     #[serde(default)]
     pub finished: VecDeque<FinishedOperation>,
-    /// Requests that were carried out, oldest first, bounded by [`super::token::REQUESTS_MAX`].
+    /// Requests that were carried out, oldest first, bounded by [`crate::token::REQUESTS_MAX`].
     #[serde(default, skip_serializing_if = "VecDeque::is_empty")]
     pub requests: VecDeque<Answered>,
     /// Times of the latest epochs that ended in a crash, as the proposers read them.
@@ -158,7 +158,7 @@ pub struct ClusterState {
     pub primary_end: Option<(Epoch, Lsn)>,
     /// The catch-up that was ordered for the closed epoch, until the next one is granted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub catch_up: Option<super::catch_up::CatchUp>,
+    pub catch_up: Option<crate::catch_up::CatchUp>,
     /// When `primary_end` was noted.
     #[serde(default)]
     pub primary_end_at: WallMillis,
@@ -593,7 +593,7 @@ pub enum OperationKind {
         begun: bool,
     },
     /// Go on from data that was restored from a backup at this member, which is primary with it. Since
-    /// [`Level::SECOND`]. See [`super::restore`].
+    /// [`Level::SECOND`]. See [`crate::restore`].
     Restore {
         /// Whose.
         member: MemberName,

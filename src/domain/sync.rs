@@ -6,11 +6,11 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
+use quorate_types::{Epoch, MemberName};
 use serde::{Deserialize, Serialize};
 
-use super::mutant::{self, Mutant};
-use super::observation::Sealed;
-use super::types::{Epoch, MemberName};
+use crate::mutant::{self, Mutant};
+use crate::observation::Sealed;
 
 /// `synchronous_standby_names = 'ANY W (N)'` of one primary (PostgreSQL manual, section 20.6.2).
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -220,3 +220,6 @@ fn lacking(
         })
         .collect()
 }
+
+#[cfg(test)]
+mod tests;

@@ -5,8 +5,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::command::{Rejection, Reply};
-use super::state::ClusterState;
+use crate::command::{Rejection, Reply};
+use crate::state::ClusterState;
 
 /// Most requests that a cluster remembers; the oldest is forgotten first.
 pub const REQUESTS_MAX: usize = 50;
@@ -67,10 +67,11 @@ impl ClusterState {
 
 #[cfg(test)]
 mod tests {
+    use quorate_types::Epoch;
+
     use super::*;
     use crate::command::Change;
-    use crate::fixture_test::{Bench, m};
-    use crate::types::Epoch;
+    use crate::fixture::{Bench, m};
 
     fn asked(id: &str, content: u64, change: Change) -> Change {
         Change::Requested { token: Token { id: id.to_owned(), content }, change: Box::new(change) }

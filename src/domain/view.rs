@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_types::{BootTime, ClusterName, Lsn, MemberName, NodeId, SystemId, WallMillis};
 use serde::{Deserialize, Serialize};
 
 use crate::ControlState;
@@ -22,7 +23,6 @@ use crate::observation::Observations;
 use crate::own::Own;
 use crate::plan::Finding;
 use crate::state::ClusterState;
-use crate::types::{BootTime, ClusterName, Lsn, MemberName, NodeId, SystemId, WallMillis};
 
 /// What this node knows at one moment.
 #[derive(Debug, Clone, Default)]
@@ -168,7 +168,7 @@ pub struct Presence {
     pub welcomes: bool,
     /// The highest position that it is known to have flushed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub flushed: Option<super::place::Reached>,
+    pub flushed: Option<crate::place::Reached>,
     /// Whether another server acknowledges WAL in its name.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub impersonated: bool,

@@ -7,14 +7,14 @@
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
+use quorate_config::VirtualAddress;
+use quorate_domain::alarm::{Alarm, AlarmCode};
+use quorate_host::clock::{BootClock, Clock as _};
+use quorate_types::BootTime;
 use tracing::{info, warn};
 
-use super::PgDatabase;
-use super::link::Link;
-use crate::clock::{BootClock, Clock as _};
-use crate::config::VirtualAddress;
-use crate::domain::alarm::{Alarm, AlarmCode};
-use crate::domain::types::BootTime;
+use crate::PgDatabase;
+use crate::link::Link;
 
 /// The kernel takes an address away so much too late at the most.
 const LATE: Duration = Duration::from_millis(400);

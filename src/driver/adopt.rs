@@ -1,25 +1,25 @@
 //! Data that somebody else's server made: what it is, and how it becomes ours.
 
+use quorate_agent::driver::Error;
+use quorate_domain::adoption::{Adoptable, IMPORTED_MAX, Was};
+use quorate_domain::specification::{SPEC_BYTES_MAX, STORED_FILE, StoredSpec};
+use quorate_postgres::controldata::{self, ClusterState};
+use quorate_postgres::distribution::Machine;
+use quorate_postgres::layout::Layout;
+use quorate_postgres::os_user::OsUser;
+use quorate_postgres::{adopt, files, history, start};
+use quorate_types::{Epoch, Lsn, SystemId};
 use tracing::info;
 
-use super::error::{self, Result};
-use super::survey::Mark;
-use super::{PgDatabase, blocking};
-use crate::agent::driver::Error;
-use crate::domain::adoption::{Adoptable, IMPORTED_MAX, Was};
-use crate::domain::specification::{SPEC_BYTES_MAX, STORED_FILE, StoredSpec};
-use crate::domain::types::{Epoch, Lsn, SystemId};
-use crate::postgres::controldata::{self, ClusterState};
-use crate::postgres::distribution::Machine;
-use crate::postgres::layout::Layout;
-use crate::postgres::os_user::OsUser;
-use crate::postgres::{adopt, files, history, start};
+use crate::error::{self, Result};
+use crate::survey::Mark;
+use crate::{PgDatabase, blocking};
 
 /// Oldest version that can be managed.
 const MAJOR_MIN: u32 = 13;
 
 impl PgDatabase {
-    /// See [`crate::agent::driver::Database::adoptable`].
+    /// See [`quorate_agent::driver::Database::adoptable`].
     pub(super) async fn adoptable(&self) -> Result<Adoptable> {
         let layout = &self.settings.layout;
         let control = controldata::read(&self.binaries, &self.user, &layout.pgdata)
@@ -111,7 +111,7 @@ impl PgDatabase {
                 Was::Standby | Was::Unclear => control.replayed(),
             },
             was,
-            lineage: super::seal::lineage(timeline, timelines.as_ref()),
+            lineage: crate::seal::lineage(timeline, timelines.as_ref()),
             problems,
             steps,
             parameters: found.parameters,
@@ -127,7 +127,7 @@ impl PgDatabase {
         })
     }
 
-    /// See [`crate::agent::driver::Database::adopt`].
+    /// See [`quorate_agent::driver::Database::adopt`].
     pub(super) async fn adopt(&self, system_id: SystemId, epoch: Epoch) -> Result<()> {
         self.refuse_running()?;
         let found = self.adoptable().await?;
@@ -156,7 +156,7 @@ impl PgDatabase {
         Ok(())
     }
 
-    /// See [`crate::agent::driver::Database::keep_configuration`]. What this member was configured with
+    /// See [`quorate_agent::driver::Database::keep_configuration`]. What this member was configured with
     /// alone would stay in force below the cluster's settings: a library that is gone, for instance.
     pub(super) async fn keep_configuration(&self) -> Result<()> {
         self.keep_files().await?;
@@ -177,7 +177,7 @@ impl PgDatabase {
         blocking(work).await?.map_err(failed)
     }
 
-    /// See [`crate::agent::driver::Database::turn_off_starters`].
+    /// See [`quorate_agent::driver::Database::turn_off_starters`].
     pub(super) async fn turn_off_starters(&self) -> Result<Option<String>> {
         // Another server may have been started meanwhile, and is not to be taken by surprise.
         if let Some(pid) = self.stranger().await? {
@@ -190,13 +190,13 @@ impl PgDatabase {
         work.map_err(|e| Error::Failed(e.to_string()))
     }
 
-    /// See [`crate::agent::driver::Database::holds_wal_from`].
+    /// See [`quorate_agent::driver::Database::holds_wal_from`].
     pub(super) async fn holds_wal_from(&self, timeline: Epoch, lsn: Lsn) -> Result<bool> {
         let wal = self.settings.layout.wal_dir();
         adopt::holds_wal_from(&self.binaries, &self.user, &wal, timeline, lsn).await.map_err(failed)
     }
 
-    /// See [`crate::agent::driver::Database::stranger`].
+    /// See [`quorate_agent::driver::Database::stranger`].
     pub(super) async fn stranger(&self) -> Result<Option<i32>> {
         let layout = self.settings.layout.clone();
         blocking(move || start::stranger(&layout)).await?.map_err(error::file)

@@ -1,7 +1,7 @@
 //! What a new primary owes to the operator's archive, and how far the archive is.
 //!
 //! Owns the member's *book* about it, and what a person is told. The open primary hands over what is
-//! owed, once in its epoch (see [`super::desk`]). Every primary tells all members how far the archive is,
+//! owed, once in its epoch (see [`crate::desk`]). Every primary tells all members how far the archive is,
 //! and one that has ended what became of the rest: an `archive_command` that refuses files which are
 //! there already is not to be given them a second time. What it never had stays a *hole*: whoever still
 //! has that WAL keeps it, until it is handed over or nobody needs it any more.
@@ -9,23 +9,23 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use quorate_agent::driver::Error;
+use quorate_config::{BACKUP_NOTE, COMMAND_NOTE};
+use quorate_domain::alarm::{Alarm, AlarmCode};
+use quorate_domain::archive::{Archived, Hole};
+use quorate_domain::backup::{Note, Ran};
+use quorate_domain::level::Level;
+use quorate_host::small_file;
+use quorate_postgres::sql::Session;
+use quorate_postgres::{archive, history, reserve};
+use quorate_types::{Epoch, Lsn, SystemId, Timeline};
 use serde::{Deserialize, Serialize};
 use tracing::{info, warn};
 
-use super::desk::Desk;
-use super::doubts::{Doubts, Stats};
-use super::error::{self, Result};
-use super::{PgDatabase, blocking, lock};
-use crate::agent::driver::Error;
-use crate::config::{BACKUP_NOTE, COMMAND_NOTE};
-use crate::domain::alarm::{Alarm, AlarmCode};
-use crate::domain::archive::{Archived, Hole};
-use crate::domain::backup::{Note, Ran};
-use crate::domain::level::Level;
-use crate::domain::types::{Epoch, Lsn, SystemId, Timeline};
-use crate::postgres::sql::Session;
-use crate::postgres::{archive, history, reserve};
-use crate::small_file;
+use crate::desk::Desk;
+use crate::doubts::{Doubts, Stats};
+use crate::error::{self, Result};
+use crate::{PgDatabase, blocking, lock};
 
 /// How often it is looked after.
 const EVERY: Duration = Duration::from_secs(1);
@@ -180,7 +180,7 @@ impl PgDatabase {
         Ok(mode)
     }
 
-    /// See [`crate::agent::driver::Database::keep_archive`].
+    /// See [`quorate_agent::driver::Database::keep_archive`].
     pub(super) async fn keep_archive(
         &self,
         epoch: Epoch,
@@ -375,7 +375,7 @@ mod tests {
 
     #[test]
     fn the_archive_state_of_release_b3ad1af_is_read() {
-        let file = include_str!("../../../tests/released/b3ad1af/archive.json");
+        let file = include_str!("../../tests/released/b3ad1af/archive.json");
         let book: Book = serde_json::from_str(file).unwrap();
         assert!(book.system_id.is_some());
         assert_eq!(book.known.map(|known| known.epoch), Some(book.segments_of));

@@ -5,12 +5,12 @@
 
 use std::os::unix::fs::MetadataExt;
 
+use quorate_postgres::words::{self, Words};
 use tracing::warn;
 
-use super::error::Result;
-use super::settings_trial::ServerSettings;
-use super::{PgDatabase, blocking, lock, survey};
-use crate::postgres::words::{self, Words};
+use crate::error::Result;
+use crate::settings_trial::ServerSettings;
+use crate::{PgDatabase, blocking, lock, survey};
 
 impl PgDatabase {
     /// Notes what the tree is started with.

@@ -6,11 +6,11 @@
 
 use std::time::{Duration, Instant};
 
+use quorate_domain::alarm::{Alarm, AlarmCode};
+use quorate_postgres::logs::Logs;
 use tracing::debug;
 
-use super::{PgDatabase, blocking, lock};
-use crate::domain::alarm::{Alarm, AlarmCode};
-use crate::postgres::logs::Logs;
+use crate::{PgDatabase, blocking, lock};
 
 /// How long the alarm stays raised after the last interrupted wait: long enough for alert rules to fire.
 const RAISED_FOR: Duration = Duration::from_secs(5 * 60);

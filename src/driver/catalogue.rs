@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use super::error::{self, Result};
-use super::{PgDatabase, STATEMENT};
-use crate::config;
-use crate::domain::catalogue::{Catalogue, Context, Entry, Kind};
-use crate::postgres::conf;
-use crate::postgres::settings_view::{self, Setting};
-use crate::postgres::sql::Session;
+use quorate_domain::catalogue::{Catalogue, Context, Entry, Kind};
+use quorate_postgres::conf;
+use quorate_postgres::settings_view::{self, Setting};
+use quorate_postgres::sql::Session;
+
+use crate::error::{self, Result};
+use crate::{PgDatabase, STATEMENT};
 
 impl PgDatabase {
     pub(super) async fn catalogue(&self) -> Result<Catalogue> {
@@ -44,7 +44,8 @@ fn entry(setting: Setting) -> Entry {
     // In some of ours the operator has a say.
     let owned = conf::is_owned(&setting.name) && !conf::is_shared(&setting.name);
     let reason = |name: &str| {
-        let known = config::owned_reason(name).or_else(|| config::former_reason(name));
+        let known =
+            quorate_config::owned_reason(name).or_else(|| quorate_config::former_reason(name));
         known.map_or("", |o| o.reason).to_owned()
     };
     let owned = owned.then(|| reason(&setting.name));

@@ -8,23 +8,24 @@ use std::future::Future;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use super::error::{self, Result};
-use super::settings_trial::ServerSettings;
-use super::{PgDatabase, STATEMENT, blocking, lock};
-use crate::agent::driver::{Error, RunRole};
-use crate::agent::steps::{InForce, NAMES_CHANGED};
-use crate::disk;
-use crate::domain::alarm::NoticeCode;
-use crate::domain::desired::FollowDuty;
-use crate::domain::state::ClusterSpec;
-use crate::domain::sync::SyncConfig;
-pub(super) use crate::postgres::conf::{Role, Synchronous};
-use crate::postgres::connect::{self, Connection};
-use crate::postgres::names::Names;
-use crate::postgres::sql::Session;
-use crate::postgres::start::{self, ServerIs};
-use crate::postgres::{conf, files, hba, manual_edits, tls};
-use crate::resolver;
+use quorate_agent::driver::{Error, RunRole};
+use quorate_agent::steps::{InForce, NAMES_CHANGED};
+use quorate_domain::alarm::NoticeCode;
+use quorate_domain::desired::FollowDuty;
+use quorate_domain::state::ClusterSpec;
+use quorate_domain::sync::SyncConfig;
+use quorate_host::disk;
+
+use crate::error::{self, Result};
+use crate::settings_trial::ServerSettings;
+use crate::{PgDatabase, STATEMENT, blocking, lock};
+use quorate_host::resolver;
+pub(super) use quorate_postgres::conf::{Role, Synchronous};
+use quorate_postgres::connect::{self, Connection};
+use quorate_postgres::names::Names;
+use quorate_postgres::sql::Session;
+use quorate_postgres::start::{self, ServerIs};
+use quorate_postgres::{conf, files, hba, manual_edits, tls};
 
 /// The same on all members: a standby must not have less than its primary had (PostgreSQL manual,
 /// section 27.4.3).
@@ -365,8 +366,9 @@ pub(super) fn parse_operator(text: &str) -> BTreeMap<String, String> {
 
 #[cfg(test)]
 mod tests {
+    use quorate_types::{Epoch, MemberName};
+
     use super::*;
-    use crate::domain::types::{Epoch, MemberName};
 
     #[test]
     fn parameters_are_read_back() {
@@ -401,8 +403,8 @@ mod tests {
         };
         let first = SyncConfig { order: names.into_iter().rev().collect(), ..any.clone() };
         assert_eq!(first.setting(), "FIRST 1 (\"b-2\", \"a\")");
-        let secret = crate::config::Secret::new(&"0".repeat(32)).unwrap();
-        let cluster = crate::domain::types::ClusterName::new("main").unwrap();
+        let secret = quorate_config::Secret::new(&"0".repeat(32)).unwrap();
+        let cluster = quorate_types::ClusterName::new("main").unwrap();
         let own = Names::new(secret, cluster);
         for sync in [SyncConfig::asynchronous(Epoch(3), 1), any.clone(), first] {
             assert_eq!(synchronous(&sync, &own).render(), sync.setting());

@@ -10,20 +10,20 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use quorate_agent::driver::{Error, Progress};
+use quorate_domain::alarm::NoticeCode;
+use quorate_domain::desired::FollowDuty;
+use quorate_host::clock::{BootClock, Clock};
+use quorate_postgres::basebackup::{self, Instead};
+use quorate_postgres::layout::Layout;
+use quorate_postgres::made::Made;
+use quorate_postgres::remote::{Remote, RemoteSlot};
+use quorate_types::SystemId;
 use tracing::{info, warn};
 
-use super::error::{self, Result};
-use super::replica::QUESTION;
-use super::{PgDatabase, blocking, disk_space, lock};
-use crate::agent::driver::{Error, Progress};
-use crate::clock::{BootClock, Clock};
-use crate::domain::alarm::NoticeCode;
-use crate::domain::desired::FollowDuty;
-use crate::domain::types::SystemId;
-use crate::postgres::basebackup::{self, Instead};
-use crate::postgres::layout::Layout;
-use crate::postgres::made::Made;
-use crate::postgres::remote::{Remote, RemoteSlot};
+use crate::error::{self, Result};
+use crate::replica::QUESTION;
+use crate::{PgDatabase, blocking, disk_space, lock};
 
 /// How often a source is asked for a sign of life while nothing of its copy comes, and how often in
 /// a row it may not answer.
@@ -45,7 +45,7 @@ struct Places {
 }
 
 impl PgDatabase {
-    /// See [`crate::agent::driver::Database::clone_from`]. What the backups have spares the members; where
+    /// See [`quorate_agent::driver::Database::clone_from`]. What the backups have spares the members; where
     /// they do not serve, a member is copied.
     pub(super) async fn clone_from(
         &self,
@@ -148,7 +148,7 @@ impl PgDatabase {
         let made = places.made;
         let job = basebackup::Job {
             instead,
-            source: self.source(address, super::REPLICATION_USER).await?,
+            source: self.source(address, crate::REPLICATION_USER).await?,
             expected: place.system_id,
             slot,
             create_slot,

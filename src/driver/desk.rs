@@ -7,24 +7,22 @@
 
 use std::cmp::Reverse;
 
+use quorate_agent::driver::Error;
+use quorate_domain::alarm::{Alarm, AlarmCode};
+use quorate_domain::archive::{Archived, Hole};
+use quorate_host::clock::{BootClock, Clock};
+use quorate_postgres::archive::{Mark, Shelf, set_mark};
+use quorate_postgres::history::{self, History};
+use quorate_postgres::layout::Layout;
+use quorate_postgres::os_user::OsUser;
+use quorate_postgres::wal::Segment;
+use quorate_postgres::{aside, basebackup, files};
+use quorate_types::{Epoch, Lsn, Timeline};
 use tracing::{info, warn};
 
-use super::archive::{Book, Mode};
-use super::doubts::Marks;
-use super::error::{self, Result};
-use crate::agent::driver::Error;
-use crate::clock::{BootClock, Clock};
-use crate::domain::alarm::{Alarm, AlarmCode};
-use crate::domain::archive::{Archived, Hole};
-use crate::domain::types::{Epoch, Lsn, Timeline};
-use crate::postgres::archive::{Mark, Shelf, set_mark};
-use crate::postgres::aside;
-use crate::postgres::basebackup;
-use crate::postgres::files;
-use crate::postgres::history::{self, History};
-use crate::postgres::layout::Layout;
-use crate::postgres::os_user::OsUser;
-use crate::postgres::wal::Segment;
+use crate::archive::{Book, Mode};
+use crate::doubts::Marks;
+use crate::error::{self, Result};
 
 /// The open primary's archive.
 pub(super) struct Desk {
@@ -341,9 +339,10 @@ impl Desk {
 
 #[cfg(test)]
 mod tests {
-    use super::super::archive::{Wanted, Watch};
+    use quorate_domain::backup::Note;
+
     use super::*;
-    use crate::domain::backup::Note;
+    use crate::archive::{Wanted, Watch};
 
     const MIB: u64 = 1 << 20;
 

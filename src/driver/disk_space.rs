@@ -8,22 +8,21 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use quorate_agent::driver::{CopySpace, Error};
+use quorate_domain::desired::FollowDuty;
+use quorate_host::clock::{BootClock, Clock};
+use quorate_host::disk::space;
+use quorate_postgres::layout::Layout;
+use quorate_postgres::made::Made;
+use quorate_postgres::os_user::OsUser;
+use quorate_postgres::{files, outlying};
+use quorate_types::space::CRITICAL_BYTES_MIN;
 use tracing::{info, warn};
 
-use super::error::{self, Result};
-use super::replica::QUESTION;
-use super::survey::nearest;
-use super::{PgDatabase, blocking, lock};
-use crate::agent::driver::{CopySpace, Error};
-use crate::clock::{BootClock, Clock};
-use crate::disk::space;
-use crate::domain::desired::FollowDuty;
-use crate::domain::space::CRITICAL_BYTES_MIN;
-use crate::postgres::files;
-use crate::postgres::layout::Layout;
-use crate::postgres::made::Made;
-use crate::postgres::os_user::OsUser;
-use crate::postgres::outlying;
+use crate::error::{self, Result};
+use crate::replica::QUESTION;
+use crate::survey::nearest;
+use crate::{PgDatabase, blocking, lock};
 
 /// How long the primary may take to count its files.
 const COUNT: Duration = Duration::from_secs(9);

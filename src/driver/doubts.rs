@@ -9,12 +9,11 @@
 
 use std::collections::BTreeMap;
 
+use quorate_postgres::archive::{Mark, Shelf};
+use quorate_postgres::connect::Error;
+use quorate_postgres::sql::Session;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
-
-use crate::postgres::archive::{Mark, Shelf};
-use crate::postgres::connect::Error;
-use crate::postgres::sql::Session;
 
 /// So often in a row the archiver tries a file before it pauses (`NUM_ARCHIVE_RETRIES`).
 const TRIES: u64 = 3;
@@ -191,9 +190,10 @@ fn is_history(name: &str) -> bool {
 mod tests {
     use std::collections::BTreeSet;
 
+    use quorate_postgres::archive::set_mark;
+    use quorate_postgres::os_user::OsUser;
+
     use super::*;
-    use crate::postgres::archive::set_mark;
-    use crate::postgres::os_user::OsUser;
 
     const MIB: u64 = 1 << 20;
 

@@ -8,12 +8,12 @@ use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use quorate_domain::state::ClusterSpec;
+use quorate_postgres::{files, manual_edits, tls};
 use tracing::{info, warn};
 
-use super::error::{self, Result};
-use super::{PgDatabase, blocking, lock};
-use crate::domain::state::ClusterSpec;
-use crate::postgres::{files, manual_edits, tls};
+use crate::error::{self, Result};
+use crate::{PgDatabase, blocking, lock};
 
 /// How often it is looked whether the operator has taken it into his own hands.
 const LOOK_EVERY: Duration = Duration::from_secs(10);

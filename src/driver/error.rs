@@ -4,9 +4,8 @@
 
 use std::time::Duration;
 
-use crate::agent::driver::Error;
-use crate::guard;
-use crate::postgres::{
+use quorate_agent::driver::Error;
+use quorate_postgres::{
     basebackup, connect, controldata, credentials, files, initdb, layout, manual_edits, os_user,
     rewind, start,
 };
@@ -42,19 +41,19 @@ pub(super) fn start(error: start::Error) -> Error {
     }
 }
 
-pub(super) fn guard(error: guard::Error) -> Error {
+pub(super) fn guard(error: quorate_guard::Error) -> Error {
     match error {
-        guard::Error::TimedOut { after } => timed_out("the guard's answer", after),
-        guard::Error::NotEmpty { after } => timed_out("the end of the process tree", after),
-        guard::Error::Refused(
-            guard::Refusal::NoFencing { .. }
-            | guard::Refusal::System { .. }
-            | guard::Refusal::Failed { .. },
+        quorate_guard::Error::TimedOut { after } => timed_out("the guard's answer", after),
+        quorate_guard::Error::NotEmpty { after } => timed_out("the end of the process tree", after),
+        quorate_guard::Error::Refused(
+            quorate_guard::Refusal::NoFencing { .. }
+            | quorate_guard::Refusal::System { .. }
+            | quorate_guard::Refusal::Failed { .. },
         )
-        | guard::Error::AnotherGuard { .. }
-        | guard::Error::EarlierTree { .. }
-        | guard::Error::NotStarted { .. }
-        | guard::Error::Io { .. } => Error::Machine(error.to_string()),
+        | quorate_guard::Error::AnotherGuard { .. }
+        | quorate_guard::Error::EarlierTree { .. }
+        | quorate_guard::Error::NotStarted { .. }
+        | quorate_guard::Error::Io { .. } => Error::Machine(error.to_string()),
         other => Error::Failed(other.to_string()),
     }
 }

@@ -3,20 +3,22 @@
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use super::error::{self, Result};
-use super::server::Server;
-use super::{PgDatabase, STATEMENT, blocking, lock};
-use crate::agent::driver::{Asked, Unready};
-use crate::agent::steps::{Postmaster, Readying, Sight, ready, stop};
-use crate::clock::BootClock;
-use crate::domain::types::MemberName;
-use crate::postgres::controldata;
-use crate::postgres::shown::Walsender;
-use crate::postgres::sql::Session;
-use crate::runtime::BootRuntime;
+use quorate_agent::driver::{Asked, Unready};
+use quorate_agent::steps::{Postmaster, Readying, Sight, ready, stop};
+use quorate_host::clock::BootClock;
+use quorate_host::runtime::BootRuntime;
+use quorate_postgres::controldata;
+use quorate_postgres::sql::Session;
+use quorate_types::MemberName;
+use quorate_types::shown::Walsender;
+
+use crate::error::{self, Result};
+use crate::server::CheckpointSession;
+use crate::server::Server;
+use crate::{PgDatabase, STATEMENT, blocking, lock};
 
 impl PgDatabase {
-    /// See [`crate::agent::driver::Database::get_ready`].
+    /// See [`quorate_agent::driver::Database::get_ready`].
     pub(super) async fn get_ready(&self) -> Result<Option<Unready>> {
         self.running()?;
         ready::get_ready::<BootRuntime, _>(self).await
@@ -37,7 +39,7 @@ impl PgDatabase {
 
 impl Postmaster for PgDatabase {
     type Clock = BootClock;
-    type Checkpoints = Session;
+    type Checkpoints = CheckpointSession;
 
     fn clock(&self) -> BootClock {
         BootClock
@@ -51,8 +53,8 @@ impl Postmaster for PgDatabase {
         self.settings.keyring.names.served(walsender).as_ref() == Some(member)
     }
 
-    fn checkpoints(&self) -> Session {
-        Session::new(self.target(), STATEMENT)
+    fn checkpoints(&self) -> CheckpointSession {
+        CheckpointSession(Session::new(self.target(), STATEMENT))
     }
 
     fn readying<T>(&self, look: impl FnOnce(&mut Option<Readying>) -> T) -> T {

@@ -4,12 +4,13 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
-use super::error::{self, Result};
-use super::upkeep::quoted;
-use super::{PgDatabase, blocking};
-use crate::domain::alarm::{Alarm, AlarmCode};
-use crate::postgres::connect::{self, Row};
-use crate::postgres::sql::Session;
+use quorate_domain::alarm::{Alarm, AlarmCode};
+use quorate_postgres::connect::{self, Row};
+use quorate_postgres::sql::Session;
+
+use crate::error::{self, Result};
+use crate::upkeep::quoted;
+use crate::{PgDatabase, blocking};
 
 /// A file is created before it gets its owner, so newer ones are not reported.
 const FILE_AGE_MIN: Duration = Duration::from_secs(2);

@@ -7,14 +7,15 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use super::{Held, PgDatabase, lock};
-use crate::agent::steps::Sight;
-use crate::domain::health::{Activity, Answer, Question, Vitals};
-use crate::domain::types::BootTime;
-use crate::postgres::activity::{self, Device, Process};
-use crate::postgres::connect::{Error, Target};
-use crate::postgres::probe::{self, Outcome};
-use crate::postgres::sql::Session;
+use quorate_agent::steps::Sight;
+use quorate_domain::health::{Activity, Answer, Question, Vitals};
+use quorate_postgres::activity::{self, Device, Process};
+use quorate_postgres::connect::{Error, Target};
+use quorate_postgres::probe::{self, Outcome};
+use quorate_postgres::sql::Session;
+use quorate_types::BootTime;
+
+use crate::{Held, PgDatabase, lock};
 
 /// How often is asked when the last checkpoint was.
 const CHECKPOINT_ASK_EVERY: Duration = Duration::from_secs(30);
@@ -132,7 +133,7 @@ impl PgDatabase {
     async fn find_device(&self) {
         if lock(&self.probes.memory).device.is_none() {
             let wal = self.settings.layout.wal_dir();
-            let device = super::blocking(move || Device::of(&wal)).await;
+            let device = crate::blocking(move || Device::of(&wal)).await;
             let device = device.ok().and_then(std::result::Result::ok).flatten();
             lock(&self.probes.memory).device = Some(device);
         }

@@ -7,14 +7,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_agent::hooks::{Call, Hook, Hooks};
+use quorate_host::runtime::Boxed;
+use quorate_postgres::os_user::{Command, Error, OsUser, Output};
 use tokio::sync::oneshot;
 use tracing::{info, warn};
 
-use super::settings::{SUPERUSER, Settings};
-use crate::agent::hooks::{Call, Hook, Hooks};
-use crate::config;
-use crate::postgres::os_user::{Command, Error, OsUser, Output};
-use crate::runtime::Boxed;
+use crate::settings::{SUPERUSER, Settings};
 
 /// So many bytes at the end of what a hook prints are logged.
 const LOGGED_BYTES_MAX: usize = 2000;
@@ -24,7 +23,7 @@ const GRACE: Duration = Duration::from_secs(2);
 /// The hooks of a member.
 #[derive(Debug)]
 pub(super) struct Programs {
-    hooks: config::Hooks,
+    hooks: quorate_config::Hooks,
     settings: Settings,
     user: OsUser,
 }

@@ -11,12 +11,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use super::{PgDatabase, lock};
-use crate::domain::alarm::{Alarm, AlarmCode, NoticeCode};
-use crate::domain::types::MemberName;
-use crate::postgres::names::{self, Names};
-use crate::postgres::sql::Session;
-use crate::postgres::status::PrimaryStatus;
+use quorate_domain::alarm::{Alarm, AlarmCode, NoticeCode};
+use quorate_postgres::names::{self, Names};
+use quorate_postgres::sql::Session;
+use quorate_postgres::status::PrimaryStatus;
+use quorate_types::MemberName;
+
+use crate::{PgDatabase, lock};
 
 /// How long after its last connection was ended a stranger is spoken of.
 const REMEMBERED: Duration = Duration::from_secs(60);
@@ -147,8 +148,9 @@ impl PgDatabase {
 
 #[cfg(test)]
 mod tests {
+    use quorate_postgres::status::Walsender;
+
     use super::*;
-    use crate::postgres::status::Walsender;
 
     fn walsender(pid: i32, name: &str, slot: Option<&str>, state: &str) -> Walsender {
         Walsender {
@@ -171,8 +173,8 @@ mod tests {
 
     #[test]
     fn only_strangers_are_suspected() {
-        let secret = crate::config::Secret::new(&"0".repeat(32)).unwrap();
-        let cluster = crate::domain::types::ClusterName::new("main").unwrap();
+        let secret = quorate_config::Secret::new(&"0".repeat(32)).unwrap();
+        let cluster = quorate_types::ClusterName::new("main").unwrap();
         let names = Names::new(secret, cluster);
         let temporary = Walsender {
             slot_is_temporary: true,

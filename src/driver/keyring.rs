@@ -8,19 +8,18 @@
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
+use quorate_agent::driver::Error;
+use quorate_config::Secret;
+use quorate_postgres::credentials::{Credentials, Login};
+use quorate_postgres::names::Names;
+use quorate_postgres::remote::Remote;
+use quorate_postgres::sql::Session;
+use quorate_postgres::tls::Certificate;
+use quorate_postgres::{connect, logins, remote};
 use tracing::info;
 
-use super::error::{self, Result};
-use super::{PgDatabase, blocking};
-use crate::agent::driver::Error;
-use crate::config::Secret;
-use crate::postgres::connect;
-use crate::postgres::credentials::{Credentials, Login};
-use crate::postgres::names::Names;
-use crate::postgres::remote::Remote;
-use crate::postgres::sql::Session;
-use crate::postgres::tls::Certificate;
-use crate::postgres::{logins, remote};
+use crate::error::{self, Result};
+use crate::{PgDatabase, blocking};
 
 /// How long a login on this machine may take.
 const LOGIN: Duration = Duration::from_secs(2);
@@ -211,8 +210,9 @@ impl PgDatabase {
 
 #[cfg(test)]
 mod tests {
+    use quorate_postgres::credentials::Password;
+
     use super::*;
-    use crate::postgres::credentials::Password;
 
     fn credentials(password: &str) -> Credentials {
         let login = |user: &str| Login::new(user, Password::new(password).unwrap()).unwrap();

@@ -4,13 +4,13 @@
 //! puts its label into the data directory itself. Where the server is killed meanwhile, a start as a
 //! standby takes the directory for a copy, and waits for ever for the end of its backup.
 
+use quorate_agent::driver::RunRole;
+use quorate_postgres::files;
+use quorate_types::GuardId;
 use tracing::warn;
 
-use super::error::{self, Result};
-use super::{PgDatabase, blocking};
-use crate::agent::driver::RunRole;
-use crate::domain::types::GuardId;
-use crate::postgres::files;
+use crate::error::{self, Result};
+use crate::{PgDatabase, blocking};
 
 /// The last major version with exclusive backups.
 const EXCLUSIVE_MAJOR_MAX: u32 = 14;

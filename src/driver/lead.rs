@@ -2,18 +2,18 @@
 
 use std::time::Duration;
 
+use quorate_agent::steps::{confirm, open, promote};
+use quorate_domain::lineage::Lineage;
+use quorate_domain::state::ClusterSpec;
+use quorate_domain::sync::SyncConfig;
+use quorate_host::runtime::BootRuntime;
+use quorate_postgres::sql::Session;
+use quorate_types::Epoch;
 use tracing::warn;
 
-use super::error::Result;
-use super::server::{Beside, Server};
-use super::{PgDatabase, STATEMENT, lock};
-use crate::agent::steps::{confirm, open, promote};
-use crate::domain::lineage::Lineage;
-use crate::domain::state::ClusterSpec;
-use crate::domain::sync::SyncConfig;
-use crate::domain::types::Epoch;
-use crate::postgres::sql::Session;
-use crate::runtime::BootRuntime;
+use crate::error::Result;
+use crate::server::{Beside, Server};
+use crate::{PgDatabase, STATEMENT, lock};
 
 /// How long the checkpoint after an activation may take.
 const CHECKPOINT: Duration = Duration::from_secs(300);

@@ -93,39 +93,39 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use super::driver::{
+use quorate_agent::driver::{
     Asked, Attached, CopySpace, Database, Emptiness, Error, Examined, Installation, Position,
     Progress, Rewound, RunRole, RunState, Seen, StartMode, Started, Survey, Tree, Unready, Upkeep,
     UpkeepDuty,
 };
+use quorate_agent::hooks::Hooks;
+use quorate_agent::steps::following::Following;
+use quorate_agent::steps::{Awake, Readying, Walsenders};
+use quorate_domain::adoption::Adoptable;
+use quorate_domain::alarm::{NOTICES_MAX, NoticeCode};
+use quorate_domain::archive::Archived;
+use quorate_domain::backup::Coverage;
+use quorate_domain::catalogue::Catalogue;
+use quorate_domain::desired::{FollowDuty, Upstream};
+use quorate_domain::health::{Activity, Answer, Question, Vitals};
+use quorate_domain::level::Level;
+use quorate_domain::lineage::Lineage;
+use quorate_domain::observation::Data;
+use quorate_domain::own::Server;
+use quorate_domain::place::{Part, Place};
+use quorate_domain::readiness::{Check, Verdict};
+use quorate_domain::record::MemberRecord;
+use quorate_domain::state::{ClusterSpec, ClusterState};
+use quorate_domain::sync::SyncConfig;
+use quorate_host::watch;
+use quorate_postgres::access::{Access, DATABASE};
+use quorate_postgres::binaries::{self, Binaries};
+use quorate_postgres::connect::Target;
+use quorate_postgres::os_user::OsUser;
+use quorate_postgres::rewind;
+use quorate_postgres::sql::Session;
+use quorate_types::{BootTime, Epoch, GuardId, Lsn, MemberName, SystemId};
 
-use super::hooks::Hooks;
-use super::steps::following::Following;
-use super::steps::{Awake, Readying, Walsenders};
-use crate::domain::adoption::Adoptable;
-use crate::domain::alarm::{NOTICES_MAX, NoticeCode};
-use crate::domain::archive::Archived;
-use crate::domain::backup::Coverage;
-use crate::domain::catalogue::Catalogue;
-use crate::domain::desired::{FollowDuty, Upstream};
-use crate::domain::health::{Activity, Answer, Question, Vitals};
-use crate::domain::level::Level;
-use crate::domain::lineage::Lineage;
-use crate::domain::observation::Data;
-use crate::domain::own::Server;
-use crate::domain::place::{Part, Place};
-use crate::domain::readiness::{Check, Verdict};
-use crate::domain::record::MemberRecord;
-use crate::domain::state::{ClusterSpec, ClusterState};
-use crate::domain::sync::SyncConfig;
-use crate::domain::types::{BootTime, Epoch, GuardId, Lsn, MemberName, SystemId};
-use crate::postgres::access::{Access, DATABASE};
-use crate::postgres::binaries::{self, Binaries};
-use crate::postgres::connect::Target;
-use crate::postgres::os_user::OsUser;
-use crate::postgres::rewind;
-use crate::postgres::sql::Session;
-use crate::watch;
 use error::Result;
 pub use keyring::Keyring;
 use process::Guarded;
@@ -242,7 +242,7 @@ struct Life {
     /// What the server was when it was taken over.
     taken_over: Option<RunRole>,
     /// Slots of the other members.
-    slots: super::steps::slots::Watch,
+    slots: quorate_agent::steps::slots::Watch,
     /// State of the readiness checks.
     readiness: readiness::Cache,
     /// Slots of others.

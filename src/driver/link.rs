@@ -16,8 +16,7 @@ use nix::sys::socket::{
     setsockopt, socket, sockopt,
 };
 use nix::sys::time::{TimeVal, TimeValLike as _};
-
-use crate::config::VirtualAddress;
+use quorate_config::VirtualAddress;
 
 /// What the kernel is asked (linux/rtnetlink.h, linux/netlink.h).
 const NEW_ADDRESS: u16 = 20;

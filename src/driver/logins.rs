@@ -8,18 +8,18 @@
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use quorate_domain::alarm::{Alarm, AlarmCode, NoticeCode};
+use quorate_postgres::access::DATABASE;
+use quorate_postgres::connect::{Error, Target};
+use quorate_postgres::credentials::{Credentials, Login};
+use quorate_postgres::logins::{self, Entrance, Fault};
+use quorate_postgres::sql::Session;
+use quorate_postgres::{feedback, remote};
+use quorate_types::MemberName;
 use tracing::{info, warn};
 
-use super::error::{self, Result};
-use super::{Memory, PgDatabase, lock};
-use crate::domain::alarm::{Alarm, AlarmCode, NoticeCode};
-use crate::domain::types::MemberName;
-use crate::postgres::access::DATABASE;
-use crate::postgres::connect::{Error, Target};
-use crate::postgres::credentials::{Credentials, Login};
-use crate::postgres::logins::{self, Entrance, Fault};
-use crate::postgres::sql::Session;
-use crate::postgres::{feedback, remote};
+use crate::error::{self, Result};
+use crate::{Memory, PgDatabase, lock};
 
 /// How often logins are tried, and how often those that failed.
 const TRY_EVERY: Duration = Duration::from_secs(60);

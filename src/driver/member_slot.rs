@@ -5,12 +5,13 @@
 
 use std::collections::BTreeSet;
 
-use super::{PgDatabase, lock};
-use crate::agent::steps::slots::PREFIX;
-use crate::domain::alarm::NoticeCode;
-use crate::postgres::connect::Error;
-use crate::postgres::sql::Session;
-use crate::postgres::status::SlotEntry;
+use quorate_agent::steps::slots::PREFIX;
+use quorate_domain::alarm::NoticeCode;
+use quorate_postgres::connect::Error;
+use quorate_postgres::sql::Session;
+use quorate_postgres::status::SlotEntry;
+
+use crate::{PgDatabase, lock};
 
 /// SQLSTATE `configuration_limit_exceeded`: all slots are in use.
 const NO_SLOT_LEFT: &str = "53400";

@@ -8,16 +8,15 @@
 
 use std::time::{Duration, Instant};
 
+use quorate_domain::alarm::{Alarm, AlarmCode};
+use quorate_postgres::sql::Session;
+use quorate_postgres::{dry_start, start};
 use tracing::debug;
 
-use super::conf::Files;
-use super::error::{self, Result};
-use super::settings_trial::ServerSettings;
-use super::{PgDatabase, blocking, lock};
-use crate::config;
-use crate::domain::alarm::{Alarm, AlarmCode};
-use crate::postgres::sql::Session;
-use crate::postgres::{dry_start, start};
+use crate::conf::Files;
+use crate::error::{self, Result};
+use crate::settings_trial::ServerSettings;
+use crate::{PgDatabase, blocking, lock};
 
 /// How often it is looked at where nothing was found.
 const LOOK_EVERY: Duration = Duration::from_secs(300);
@@ -98,7 +97,7 @@ impl PgDatabase {
     /// Notes which addresses PostgreSQL cannot listen at from this start on.
     pub(super) async fn note_addresses(&self) -> Result<()> {
         let list = self.settings.listen_addresses.clone();
-        let look = blocking(move || config::absent_addresses(&list));
+        let look = blocking(move || quorate_config::absent_addresses(&list));
         // Names can take long to resolve, and nothing but a word to the operator hangs on it.
         let absent =
             tokio::time::timeout(RESOLVE, look).await.unwrap_or_else(|_| Ok(Vec::new()))?;

@@ -9,16 +9,16 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use quorate_agent::driver::UpkeepDuty;
+use quorate_domain::alarm::{Alarm, AlarmCode};
+use quorate_domain::libraries::names;
+use quorate_domain::specification::{DatabaseSpec, RoleSpec, SettingsReport};
+use quorate_postgres::connect::{Error, Target, literal};
+use quorate_postgres::credentials::Password;
+use quorate_postgres::sql::Session;
 use tracing::info;
 
-use super::{PgDatabase, lock};
-use crate::agent::driver::UpkeepDuty;
-use crate::domain::alarm::{Alarm, AlarmCode};
-use crate::domain::libraries::names;
-use crate::domain::specification::{DatabaseSpec, RoleSpec, SettingsReport};
-use crate::postgres::connect::{Error, Target, literal};
-use crate::postgres::credentials::Password;
-use crate::postgres::sql::Session;
+use crate::{PgDatabase, lock};
 
 /// Longest run of one statement. A database is a copy of a small one.
 const STATEMENT: Duration = Duration::from_secs(60);
@@ -257,10 +257,11 @@ async fn make_extension(session: &mut Session, extension: &str) -> Result<(), Er
 
 #[cfg(test)]
 mod tests {
+    use quorate_agent::driver::Other;
+    use quorate_domain::state::ClusterSpec;
+    use quorate_types::MemberName;
+
     use super::*;
-    use crate::agent::driver::Other;
-    use crate::domain::state::ClusterSpec;
-    use crate::domain::types::MemberName;
 
     #[test]
     fn an_extension_waits_for_its_library_everywhere() {

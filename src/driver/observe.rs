@@ -5,17 +5,18 @@
 
 use std::collections::BTreeMap;
 
-use super::error::{self, Result};
-use super::{PgDatabase, awake, lock};
-use crate::agent::driver::Seen;
-use crate::agent::steps::following::{self, ASK};
-use crate::domain::observation::StandbyProgress;
-use crate::domain::own::{Server, Stream};
-use crate::domain::types::{MemberName, OpenTransaction};
-use crate::postgres::connect;
-use crate::postgres::names::{self, Names};
-use crate::postgres::sql::Session;
-use crate::postgres::status::{PrimaryStatus, StandbyStatus, Walsender};
+use quorate_agent::driver::Seen;
+use quorate_agent::steps::following::{self, ASK};
+use quorate_domain::observation::StandbyProgress;
+use quorate_domain::own::{Server, Stream};
+use quorate_postgres::connect;
+use quorate_postgres::names::{self, Names};
+use quorate_postgres::sql::Session;
+use quorate_postgres::status::{PrimaryStatus, StandbyStatus, Walsender};
+use quorate_types::{MemberName, OpenTransaction};
+
+use crate::error::{self, Result};
+use crate::{PgDatabase, awake, lock};
 
 /// What the startup process waits for where it has replayed all WAL that there is here (PostgreSQL
 /// manual, table 28.11).

@@ -11,19 +11,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use quorate_agent::driver::{Upkeep, UpkeepDuty};
+use quorate_agent::steps::slots::{ARCHIVE, PREFIX, is_worth_a_move};
+use quorate_domain::alarm::{Alarm, AlarmCode, NoticeCode};
+use quorate_domain::observation::{CLIENT_SLOTS_MAX, ClientSlot};
+use quorate_postgres::conf::syncs_slots;
+use quorate_postgres::sql::Session;
+use quorate_postgres::status::{PrimaryStatus, SlotEntry};
+use quorate_postgres::{connect, files};
+use quorate_types::{Lsn, SystemId};
 use serde::{Deserialize, Serialize};
 
-use super::error::{self, Result};
-use super::{PgDatabase, lock};
-use crate::agent::driver::{Upkeep, UpkeepDuty};
-use crate::agent::steps::slots::{ARCHIVE, PREFIX, is_worth_a_move};
-use crate::domain::alarm::{Alarm, AlarmCode, NoticeCode};
-use crate::domain::observation::{CLIENT_SLOTS_MAX, ClientSlot};
-use crate::domain::types::{Lsn, SystemId};
-use crate::postgres::conf::syncs_slots;
-use crate::postgres::sql::Session;
-use crate::postgres::status::{PrimaryStatus, SlotEntry};
-use crate::postgres::{connect, files};
+use crate::error::{self, Result};
+use crate::{PgDatabase, lock};
 
 /// How often the primary is asked for its slots, and how long it may take to answer.
 const EVERY: Duration = Duration::from_secs(20);
@@ -256,7 +256,7 @@ impl PgDatabase {
             out_of_space: duty.out_of_space,
             places: places(table, &own, &wanted),
         };
-        let now = super::awake();
+        let now = crate::awake();
         let steps = steps(&view, |name| lock(&self.memory).life.slots.idle(name, now));
         // Before they are there: one that nobody remembers would stay for ever.
         let made = steps.iter().filter(|(_, step)| *step == Step::Make);
@@ -450,7 +450,7 @@ mod tests {
 
     #[test]
     fn the_slots_of_release_b3ad1af_are_read() {
-        let file = include_str!("../../../tests/released/b3ad1af/slots.json");
+        let file = include_str!("../../tests/released/b3ad1af/slots.json");
         let ledger: Ledger = serde_json::from_str(file).unwrap();
         assert!(ledger.system_id.is_some());
         assert_eq!(ledger.slots["outside"], Origin::Led);

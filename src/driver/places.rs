@@ -9,17 +9,17 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
+use quorate_agent::driver::Error;
+use quorate_domain::place::{Part, Place};
+use quorate_postgres::files;
+use quorate_postgres::layout::Layout;
+use quorate_postgres::os_user::OsUser;
+use quorate_postgres::outlying::{self, Outlying};
+use quorate_postgres::volume::{self, Volume};
 use tracing::{info, warn};
 
-use super::error::{self, Result};
-use super::{PgDatabase, Settings, blocking};
-use crate::agent::driver::Error;
-use crate::domain::place::{Part, Place};
-use crate::postgres::files;
-use crate::postgres::layout::Layout;
-use crate::postgres::os_user::OsUser;
-use crate::postgres::outlying::{self, Outlying};
-use crate::postgres::volume::{self, Volume};
+use crate::error::{self, Result};
+use crate::{PgDatabase, Settings, blocking};
 
 /// The member's settings, with its data directory where it really is. That can change: in a mount point
 /// new data gets a directory of its own, and a link can come with the volume that it lies on.
@@ -86,7 +86,7 @@ impl PgDatabase {
         Ok(())
     }
 
-    /// See [`crate::agent::driver::Database::parts`].
+    /// See [`quorate_agent::driver::Database::parts`].
     pub(super) async fn parts(&self) -> Result<Vec<Part>> {
         let pgdata = self.settings.layout.pgdata.clone();
         let found = blocking(move || {
@@ -96,7 +96,7 @@ impl PgDatabase {
         found.await?.map_err(error::file)
     }
 
-    /// See [`crate::agent::driver::Database::place`].
+    /// See [`quorate_agent::driver::Database::place`].
     pub(super) async fn place(&self) -> Result<(Place, bool)> {
         let pgdata = self.settings.layout.pgdata.clone();
         let found = blocking(move || {

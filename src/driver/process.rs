@@ -7,27 +7,23 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use quorate_agent::driver::{Attached, Emptiness, Error, StartMode, Started, Tree};
+use quorate_agent::steps::following::Following;
+use quorate_agent::steps::stop;
+use quorate_domain::observation::Fencing;
+use quorate_domain::state::ClusterSpec;
+use quorate_guard::{
+    Credentials, Exit, FencingKind, GuardClient, Proof, ProofError, Refusal, StartSpec, TreeState,
+};
+use quorate_postgres::start::{self, ServerIs, Signal};
+use quorate_postgres::{conf, controldata, files, shared_memory};
+use quorate_types::{BootTime, GuardId};
 use tokio::sync::watch;
 use tracing::{info, warn};
 
-use super::error::{self, Result, timed_out};
-use super::specification::may_be_too_low;
-use super::{PgDatabase, awake, blocking, lock};
-use crate::agent::driver::{Attached, Emptiness, Error, StartMode, Started, Tree};
-use crate::agent::steps::following::Following;
-use crate::agent::steps::stop;
-use crate::domain::observation::Fencing;
-use crate::domain::state::ClusterSpec;
-use crate::domain::types::{BootTime, GuardId};
-use crate::guard::{
-    self, Credentials, Exit, FencingKind, GuardClient, Proof, ProofError, Refusal, StartSpec,
-    TreeState,
-};
-use crate::postgres::conf;
-use crate::postgres::controldata;
-use crate::postgres::files;
-use crate::postgres::shared_memory;
-use crate::postgres::start::{self, ServerIs, Signal};
+use crate::error::{self, Result, timed_out};
+use crate::specification::may_be_too_low;
+use crate::{PgDatabase, awake, blocking, lock};
 
 /// Longest wait for a new guard.
 const SPAWN: Duration = Duration::from_secs(10);
@@ -312,7 +308,7 @@ impl PgDatabase {
                 Ok(())
             }
             // A later renewal has overtaken this one.
-            Err(guard::Error::Refused(Refusal::DeadlineBackwards { .. })) => Ok(()),
+            Err(quorate_guard::Error::Refused(Refusal::DeadlineBackwards { .. })) => Ok(()),
             Err(e) => Err(error::guard(e)),
         }
     }
@@ -320,12 +316,16 @@ impl PgDatabase {
     pub(super) async fn kill(&self) -> Result<()> {
         let Some(client) = self.client() else { return Ok(()) };
         let asked = tokio::time::timeout(KILL, client.kill()).await;
-        match asked.unwrap_or(Err(guard::Error::TimedOut { after: KILL })) {
-            Ok(()) | Err(guard::Error::Refused(Refusal::NotRunning | Refusal::TreeEnded)) => Ok(()),
+        match asked.unwrap_or(Err(quorate_guard::Error::TimedOut { after: KILL })) {
+            Ok(())
+            | Err(quorate_guard::Error::Refused(Refusal::NotRunning | Refusal::TreeEnded)) => {
+                Ok(())
+            }
             Err(e) => {
                 warn!(error = %e, "the guard does not answer: it is killed with its tree");
                 let killed =
-                    guard::prove_empty(&self.settings.guard_dir, true, Duration::ZERO).await;
+                    quorate_guard::prove_empty(&self.settings.guard_dir, true, Duration::ZERO)
+                        .await;
                 match killed {
                     // Signalled; whether they are gone is for the proof to tell.
                     Ok(_) | Err(ProofError::TreeAlive { .. } | ProofError::GuardAlive { .. }) => {
@@ -351,8 +351,8 @@ impl PgDatabase {
                 let begun = Instant::now();
                 loop {
                     match client.exit().await {
-                        Ok(()) | Err(guard::Error::Lost) => break,
-                        Err(guard::Error::Refused(Refusal::TreeAlive))
+                        Ok(()) | Err(quorate_guard::Error::Lost) => break,
+                        Err(quorate_guard::Error::Refused(Refusal::TreeAlive))
                             if begun.elapsed() < DISMISSAL =>
                         {
                             tokio::time::sleep(Duration::from_millis(1)).await;
@@ -366,7 +366,7 @@ impl PgDatabase {
                 }
                 self.remove_stale_locks().await?;
             }
-            Err(guard::Error::NotEmpty { after }) => {
+            Err(quorate_guard::Error::NotEmpty { after }) => {
                 return Err(timed_out("the end of the process tree", after));
             }
             Err(e) => {
@@ -396,7 +396,7 @@ impl PgDatabase {
     /// it left on disk.
     async fn prove_without_guard(&self) -> Result<Emptiness> {
         let dir = &self.settings.guard_dir;
-        match guard::prove_empty(dir, true, PROOF).await {
+        match quorate_guard::prove_empty(dir, true, PROOF).await {
             Ok(Proof::Empty) => self.remove_stale_locks().await.map(|()| Emptiness::Proven),
             // PostgreSQL's own lock is left alone: it is all that would stop a second server.
             Ok(Proof::NeverRan) => Ok(Emptiness::Assumed),

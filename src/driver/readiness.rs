@@ -7,17 +7,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use super::error::{self, Result};
-use super::{PgDatabase, blocking, lock};
-use crate::agent::driver::{Error, Installation};
-use crate::agent::steps::following::ASK;
-use crate::domain::readiness::{Check, NO_ANSWER, Verdict};
-use crate::domain::state::ClusterState;
-use crate::postgres::binaries::Binaries;
-use crate::postgres::installation::{self, Fingerprint, WAL_RECEIVER_LIBRARY, is_server};
-use crate::postgres::readiness::{self, Library, WRITE_CHECK_FILE, lasting_error};
-use crate::postgres::sql::Session;
-use crate::postgres::{binaries, connect, dry_start, files, os_user};
+use quorate_agent::driver::{Error, Installation};
+use quorate_agent::steps::following::ASK;
+use quorate_domain::readiness::{Check, NO_ANSWER, Verdict};
+use quorate_domain::state::ClusterState;
+use quorate_postgres::binaries::{self, Binaries};
+use quorate_postgres::installation::{self, Fingerprint, WAL_RECEIVER_LIBRARY, is_server};
+use quorate_postgres::readiness::{self, Library, WRITE_CHECK_FILE, lasting_error};
+use quorate_postgres::sql::Session;
+use quorate_postgres::{connect, dry_start, files, os_user};
+
+use crate::error::{self, Result};
+use crate::{PgDatabase, blocking, lock};
 
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(5);
 const TRIAL_START_INTERVAL: Duration = Duration::from_secs(60);
@@ -35,7 +36,7 @@ pub(super) struct Cache {
 }
 
 impl PgDatabase {
-    /// See [`crate::agent::driver::Database::check_installation`].
+    /// See [`quorate_agent::driver::Database::check_installation`].
     pub(super) async fn check_installation(&self, standby: bool) -> Result<Installation> {
         self.running()?;
         let mut session = Session::new(self.target(), STATEMENT_TIMEOUT);
@@ -103,7 +104,7 @@ impl PgDatabase {
         Ok(error.map(|error| format!("the installed PostgreSQL would not start: {error}")))
     }
 
-    /// See [`crate::agent::driver::Database::check_readiness`].
+    /// See [`quorate_agent::driver::Database::check_readiness`].
     pub(super) async fn check_readiness(&self, check: &Check, state: &ClusterState) -> Verdict {
         match check {
             Check::Replay if lock(&self.memory).life.server.paused => Verdict::Failed(

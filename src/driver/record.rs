@@ -5,14 +5,14 @@
 
 use std::path::PathBuf;
 
+use quorate_agent::driver::{Error, RunState};
+use quorate_domain::record::MemberRecord;
+use quorate_postgres::{files, reserve};
+use quorate_types::{GuardId, SystemId};
 use serde::de::DeserializeOwned;
 
-use super::error::{self, Result};
-use super::{PgDatabase, blocking};
-use crate::agent::driver::{Error, RunState};
-use crate::domain::record::MemberRecord;
-use crate::domain::types::{GuardId, SystemId};
-use crate::postgres::{files, reserve};
+use crate::error::{self, Result};
+use crate::{PgDatabase, blocking};
 
 impl PgDatabase {
     /// Reads a file about the data that is there, and whose data that is. What cannot be read, or is

@@ -4,18 +4,18 @@
 //! right in passing, since walsenders that have seen another setting must be begun anew, and a
 //! barrier has to follow. That is what confirming a configuration does.
 
+use quorate_agent::driver::{Error, UpkeepDuty};
+use quorate_agent::steps::NAMES_CHANGED;
+use quorate_agent::steps::following::Following;
+use quorate_domain::alarm::{Alarm, AlarmCode};
+use quorate_postgres::manual_edits;
+use quorate_postgres::sql::Session;
+use quorate_postgres::status::PrimaryStatus;
 use tracing::info;
 
-use super::conf::Role;
-use super::error::{self, Result};
-use super::{PgDatabase, blocking, lock};
-use crate::agent::driver::{Error, UpkeepDuty};
-use crate::agent::steps::NAMES_CHANGED;
-use crate::agent::steps::following::Following;
-use crate::domain::alarm::{Alarm, AlarmCode};
-use crate::postgres::manual_edits;
-use crate::postgres::sql::Session;
-use crate::postgres::status::PrimaryStatus;
+use crate::conf::Role;
+use crate::error::{self, Result};
+use crate::{PgDatabase, blocking, lock};
 
 impl PgDatabase {
     /// Makes the files of the running server what they have to be. Returns what could not be done.

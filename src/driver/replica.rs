@@ -5,29 +5,26 @@
 
 use std::time::{Duration, Instant};
 
+use quorate_agent::driver::{Error, Examined};
+use quorate_agent::steps::following::Following;
 use tracing::info;
 
-use super::conf::{Role, host_and_port};
-use super::error::{self, Result, timed_out};
-use super::{PgDatabase, awake, blocking, lock};
-use crate::agent::driver::{Error, Examined};
-use crate::agent::steps::following::Following;
-pub(super) use crate::agent::steps::source::QUESTION;
-use crate::agent::steps::{Awake, source};
-use crate::domain::desired::{FollowDuty, Upstream};
-use crate::domain::observation::Data;
-use crate::domain::record::DataMark;
-use crate::domain::state::ClusterSpec;
-use crate::domain::types::{Epoch, Lsn, SystemId, Timeline};
-use crate::postgres::basebackup::Source;
-use crate::postgres::controldata::{self, ClusterState, DataDirectory};
-use crate::postgres::files;
-use crate::postgres::history;
-use crate::postgres::initdb;
-use crate::postgres::remote::{Place, Remote, Standing};
-use crate::postgres::sql::Session;
-use crate::postgres::{volume, wal};
-use crate::runtime::BootRuntime;
+use crate::conf::{Role, host_and_port};
+use crate::error::{self, Result, timed_out};
+use crate::{PgDatabase, awake, blocking, lock};
+pub(super) use quorate_agent::steps::source::QUESTION;
+use quorate_agent::steps::{Awake, source};
+use quorate_domain::desired::{FollowDuty, Upstream};
+use quorate_domain::observation::Data;
+use quorate_domain::record::DataMark;
+use quorate_domain::state::ClusterSpec;
+use quorate_host::runtime::BootRuntime;
+use quorate_postgres::basebackup::Source;
+use quorate_postgres::controldata::{self, ClusterState, DataDirectory};
+use quorate_postgres::remote::{Place, Remote, Standing};
+use quorate_postgres::sql::Session;
+use quorate_postgres::{files, history, initdb, volume, wal};
+use quorate_types::{Epoch, Lsn, SystemId, Timeline};
 
 /// How long a reload may take to reach our session.
 const RELOAD: Duration = Duration::from_secs(2);
@@ -150,7 +147,7 @@ impl PgDatabase {
         Ok(Remote { host, port, login, encrypted: self.encrypts_only() })
     }
 
-    /// See [`crate::agent::driver::Database::examine`].
+    /// See [`quorate_agent::driver::Database::examine`].
     pub(super) async fn examine(&self) -> Result<Examined> {
         let pgdata = &self.settings.layout.pgdata;
         let control =
@@ -167,7 +164,7 @@ impl PgDatabase {
         })
     }
 
-    /// See [`crate::agent::driver::Database::check_standby`].
+    /// See [`quorate_agent::driver::Database::check_standby`].
     pub(super) async fn check_standby(
         &self,
         duty: &FollowDuty,
@@ -183,7 +180,7 @@ impl PgDatabase {
 
     pub(super) async fn source(&self, address: &str, user: &str) -> Result<Source> {
         let (mut host, port) = host_and_port(address)?;
-        let mut connection = crate::postgres::conf::connection(self.encrypts_only());
+        let mut connection = quorate_postgres::conf::connection(self.encrypts_only());
         let known = self.addresses_of(&host).await;
         if !known.is_empty() {
             // The name once for each, as in the walreceiver's connection string.

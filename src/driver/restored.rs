@@ -1,14 +1,15 @@
-//! Restored data in the place of the member's: see [`crate::postgres::restored`].
+//! Restored data in the place of the member's: see [`quorate_postgres::restored`].
 
-use super::error::{self, Result};
-use super::{PgDatabase, blocking, lock};
-use crate::agent::driver::Error;
-use crate::clock::{BootClock, Clock};
-use crate::postgres::layout::{self, Layout};
-use crate::postgres::os_user::OsUser;
+use quorate_agent::driver::Error;
+use quorate_host::clock::{BootClock, Clock};
+use quorate_postgres::layout::{self, Layout};
+use quorate_postgres::os_user::OsUser;
+
+use crate::error::{self, Result};
+use crate::{PgDatabase, blocking, lock};
 
 impl PgDatabase {
-    /// See [`crate::agent::driver::Database::look_at_restored`].
+    /// See [`quorate_agent::driver::Database::look_at_restored`].
     pub(super) async fn look_at_restored(&self) -> Result<()> {
         let layout = self.settings.layout.clone();
         let found = blocking(move || {
@@ -24,7 +25,7 @@ impl PgDatabase {
         }
     }
 
-    /// See [`crate::agent::driver::Database::place_restored`].
+    /// See [`quorate_agent::driver::Database::place_restored`].
     pub(super) async fn place_restored(&self, operation: u64) -> Result<()> {
         let work = move |layout: &Layout, user: &OsUser| {
             layout.place_restored(operation, BootClock.wall(), user)
@@ -35,7 +36,7 @@ impl PgDatabase {
         }
     }
 
-    /// See [`crate::agent::driver::Database::take_back`].
+    /// See [`quorate_agent::driver::Database::take_back`].
     pub(super) async fn take_back(&self, operation: u64) -> Result<bool> {
         let work = move |layout: &Layout, _: &OsUser| layout.take_back(operation, BootClock.wall());
         self.exchange_by(work).await

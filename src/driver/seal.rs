@@ -2,21 +2,22 @@
 
 use std::time::Duration;
 
-use super::conf::Role;
-use super::error::{self, Result};
-use super::server::{Beside, Server};
-use super::{PgDatabase, blocking, lock};
-use crate::agent::driver::{Error, Position};
-use crate::agent::steps;
-use crate::domain::lineage::Lineage;
-use crate::domain::state::ClusterSpec;
-use crate::domain::types::{Epoch, Lsn, Timeline};
-use crate::postgres::activity::Device;
-use crate::postgres::history::{self, History};
-use crate::postgres::replay;
-use crate::postgres::shown::StandbyStatus;
-use crate::postgres::wal_tail::{self, Tail};
-use crate::runtime::BootRuntime;
+use quorate_agent::driver::{Error, Position};
+use quorate_agent::steps;
+use quorate_domain::lineage::Lineage;
+use quorate_domain::state::ClusterSpec;
+use quorate_host::runtime::BootRuntime;
+use quorate_postgres::activity::Device;
+use quorate_postgres::history::{self, History};
+use quorate_postgres::replay;
+use quorate_postgres::wal_tail::{self, Tail};
+use quorate_types::shown::StandbyStatus;
+use quorate_types::{Epoch, Lsn, Timeline};
+
+use crate::conf::Role;
+use crate::error::{self, Result};
+use crate::server::{Beside, Server};
+use crate::{PgDatabase, blocking, lock};
 
 /// For how long a standby that does not come to rest is watched whether it works.
 const LOOK: Duration = Duration::from_millis(500);
@@ -83,7 +84,7 @@ impl PgDatabase {
         }
     }
 
-    /// See [`crate::agent::driver::Database::rest`].
+    /// See [`quorate_agent::driver::Database::rest`].
     pub(super) async fn rest(&self, promise: Epoch, spec: &ClusterSpec) -> Result<()> {
         self.running()?;
         let role = Role::Rested { promised: promise };

@@ -5,27 +5,25 @@
 
 use std::time::Duration;
 
+use quorate_agent::driver::Error;
+use quorate_agent::steps::{self, InForce, Walsenders};
+use quorate_domain::lineage::Lineage;
+use quorate_domain::state::ClusterSpec;
+use quorate_domain::sync::SyncConfig;
+use quorate_host::clock::boot_now;
+use quorate_postgres::conf::SEALED_RETRY_MS;
+use quorate_postgres::layout::Layout;
+use quorate_postgres::os_user::OsUser;
+use quorate_postgres::sql::Session;
+use quorate_postgres::{connect, history, wal};
+use quorate_types::shown::{PrimaryStatus, StandbyStatus};
+use quorate_types::{BootTime, Epoch, GuardId, Lsn, MemberName, Timeline};
 use tracing::warn;
 
-use super::conf::{Role, synchronous};
-use super::error::{self, Result};
-use super::member_slot::Need;
-use super::{PgDatabase, blocking, lock};
-use crate::agent::driver::Error;
-use crate::agent::steps::{self, InForce, Walsenders};
-use crate::clock::boot_now;
-use crate::domain::lineage::Lineage;
-use crate::domain::state::ClusterSpec;
-use crate::domain::sync::SyncConfig;
-use crate::domain::types::{BootTime, Epoch, GuardId, Lsn, MemberName, Timeline};
-use crate::postgres::conf::SEALED_RETRY_MS;
-use crate::postgres::connect;
-use crate::postgres::history;
-use crate::postgres::layout::Layout;
-use crate::postgres::os_user::OsUser;
-use crate::postgres::shown::{PrimaryStatus, StandbyStatus};
-use crate::postgres::sql::Session;
-use crate::postgres::wal;
+use crate::conf::{Role, synchronous};
+use crate::error::{self, Result};
+use crate::member_slot::Need;
+use crate::{PgDatabase, blocking, lock};
 
 /// A session with the server, and the files of its log.
 pub struct Server<'a> {
@@ -146,11 +144,14 @@ fn keeps_out(error: &connect::Error) -> bool {
     matches!(error, connect::Error::Server { .. } | connect::Error::TooManyConnections(_))
 }
 
-impl steps::Checkpoints for Session {
+/// A session that is used only for checkpoints.
+pub struct CheckpointSession(pub(crate) Session);
+
+impl steps::Checkpoints for CheckpointSession {
     async fn checkpoint(&mut self, patience: Duration) -> Result<bool> {
-        match Session::checkpoint(self, patience).await {
+        match self.0.checkpoint(patience).await {
             Ok(()) => Ok(true),
-            Err(error) if keeps_out(&error) && !self.is_open() => Ok(false),
+            Err(error) if keeps_out(&error) && !self.0.is_open() => Ok(false),
             Err(error) => Err(error::sql(error)),
         }
     }

@@ -5,12 +5,12 @@
 
 use std::path::PathBuf;
 
-use super::keyring::Keyring;
-use crate::config;
-use crate::domain::types::{ClusterName, MemberName};
-use crate::postgres::credentials::{self, Credentials, Login, Password};
-use crate::postgres::layout::{self, Layout};
-use crate::postgres::names::Names;
+use quorate_postgres::credentials::{self, Credentials, Login, Password};
+use quorate_postgres::layout::{self, Layout};
+use quorate_postgres::names::Names;
+use quorate_types::{ClusterName, MemberName};
+
+use crate::keyring::Keyring;
 
 /// Our superuser: the one that `initdb` makes.
 pub const SUPERUSER: &str = "postgres";
@@ -24,7 +24,7 @@ pub const REWIND_USER: &str = "quorate_rewind";
 pub enum Error {
     /// A password file cannot be used.
     #[error("{0}")]
-    Password(config::Problem),
+    Password(quorate_config::Problem),
     /// A password is not one that works everywhere.
     #[error("the password of {user} must be one line of 1 to 512 bytes without control characters")]
     PasswordContent {
@@ -73,9 +73,9 @@ pub struct Settings {
     /// So many bytes of them are kept.
     pub aside_bytes_max: u64,
     /// The address that moves with the primary, and where this machine has it.
-    pub virtual_address: Option<config::VirtualAddress>,
+    pub virtual_address: Option<quorate_config::VirtualAddress>,
     /// Programs that are told of the member's role.
-    pub hooks: config::Hooks,
+    pub hooks: quorate_config::Hooks,
     /// The configuration file of the node, where it says where backups are: new data can come from there.
     pub backups: Option<PathBuf>,
     /// The program that becomes the guard when it is run as `<program> guard ...`.
@@ -87,9 +87,9 @@ pub struct Settings {
 /// # Errors
 /// A password cannot be used. The error names the key and never the content.
 pub fn credentials(
-    config: &config::Config,
-    member: &config::Member,
-    secret: &config::Secret,
+    config: &quorate_config::Config,
+    member: &quorate_config::Member,
+    secret: &quorate_config::Secret,
 ) -> Result<Credentials, Error> {
     let login = |user: &'static str, role| {
         let password = config.password(member, role, secret).map_err(Error::Password)?;
@@ -97,9 +97,9 @@ pub fn credentials(
         Ok::<_, Error>(Login::new(user, password)?)
     };
     Ok(Credentials {
-        superuser: login(SUPERUSER, config::PasswordRole::Superuser)?,
-        replication: login(REPLICATION_USER, config::PasswordRole::Replication)?,
-        rewind: login(REWIND_USER, config::PasswordRole::Rewind)?,
+        superuser: login(SUPERUSER, quorate_config::PasswordRole::Superuser)?,
+        replication: login(REPLICATION_USER, quorate_config::PasswordRole::Replication)?,
+        rewind: login(REWIND_USER, quorate_config::PasswordRole::Rewind)?,
     })
 }
 
@@ -110,10 +110,10 @@ impl Settings {
     /// # Errors
     /// A password or a path cannot be used. The error names the key and never the content.
     pub fn from_config(
-        config: &config::Config,
-        member: &config::Member,
-        secret: &config::Secret,
-        names: &config::Secret,
+        config: &quorate_config::Config,
+        member: &quorate_config::Member,
+        secret: &quorate_config::Secret,
+        names: &quorate_config::Secret,
     ) -> Result<Self, Error> {
         let credentials = credentials(config, member, secret)?;
         let layout = Layout::new(
@@ -134,7 +134,7 @@ impl Settings {
             bin_dir: member.bin_dir.clone(),
             run_as: member.run_as.clone(),
             keyring: Keyring::new(credentials, Names::new(names.clone(), member.cluster.clone())),
-            best_effort: member.fencing == config::Fencing::BestEffort,
+            best_effort: member.fencing == quorate_config::Fencing::BestEffort,
             aside_count_max: usize::try_from(member.aside_count_max).unwrap_or(usize::MAX),
             aside_bytes_max: if bytes_max == 0 { u64::MAX } else { bytes_max },
             virtual_address: member.virtual_address.clone(),

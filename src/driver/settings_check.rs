@@ -3,17 +3,17 @@
 //!
 //! Owns the way back: a part that it does not take is taken back at once.
 
+use quorate_agent::driver::Error;
+use quorate_postgres::conf;
+use quorate_postgres::connect::{self, Connection};
+use quorate_postgres::settings_view::{self, FileError};
+use quorate_postgres::sql::Session;
 use tracing::warn;
 
-use super::conf::Files;
-use super::error::{self, Result};
-use super::settings_trial::{ServerSettings, Verdict};
-use super::{PgDatabase, STATEMENT, lock};
-use crate::agent::driver::Error;
-use crate::postgres::conf;
-use crate::postgres::connect::{self, Connection};
-use crate::postgres::settings_view::{self, FileError};
-use crate::postgres::sql::Session;
+use crate::conf::Files;
+use crate::error::{self, Result};
+use crate::settings_trial::{ServerSettings, Verdict};
+use crate::{PgDatabase, STATEMENT, lock};
 
 impl PgDatabase {
     /// Asks PostgreSQL what it says of a part that it has read for the first time, and whether it

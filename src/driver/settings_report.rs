@@ -4,17 +4,17 @@
 
 use std::time::{Duration, Instant};
 
+use quorate_agent::driver::{Error, UpkeepDuty};
+use quorate_domain::alarm::{Alarm, AlarmCode};
+use quorate_domain::specification::{PENDING_MAX, PendingSetting, SettingsReport};
+use quorate_postgres::sql::Session;
+use quorate_postgres::{conf, files, libraries, settings_view};
 use tracing::info;
 
-use super::conf::Files;
-use super::error::{self, Result};
-use super::settings_trial::{Good, ServerSettings};
-use super::{PgDatabase, blocking, lock};
-use crate::agent::driver::{Error, UpkeepDuty};
-use crate::domain::alarm::{Alarm, AlarmCode};
-use crate::domain::specification::{PENDING_MAX, PendingSetting, SettingsReport};
-use crate::postgres::sql::Session;
-use crate::postgres::{conf, files, libraries, settings_view};
+use crate::conf::Files;
+use crate::error::{self, Result};
+use crate::settings_trial::{Good, ServerSettings};
+use crate::{PgDatabase, blocking, lock};
 
 /// The command that sets something on one member alone.
 const BY_SYSTEM: &str = "ALTER SYSTEM";
@@ -126,7 +126,7 @@ impl PgDatabase {
         session: &mut Session,
     ) -> Result<Option<String>> {
         let pgdata = &self.settings.layout.pgdata;
-        let control = crate::postgres::controldata::read(&self.binaries, &self.user, pgdata);
+        let control = quorate_postgres::controldata::read(&self.binaries, &self.user, pgdata);
         let control = control.await.map_err(error::control)?;
         for (name, least) in &control.floor {
             let running = session.setting(name).await.map_err(error::sql)?;
@@ -156,7 +156,7 @@ fn pending(found: settings_view::Pending) -> PendingSetting {
 /// Settings of the specification that are Quorate's by now.
 fn overruled(wanted: &ServerSettings) -> impl Iterator<Item = PendingSetting> + use<'_> {
     wanted.parameters.iter().filter_map(|(name, value)| {
-        let former = crate::config::former_reason(name)?;
+        let former = quorate_config::former_reason(name)?;
         let running = conf::former_value(name)?;
         (running != value).then(|| PendingSetting {
             name: name.clone(),

@@ -11,11 +11,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use quorate_domain::specification::{RefusedSpec, SettingsReport};
+use quorate_domain::state::ClusterSpec;
+use quorate_postgres::settings_view::FileError;
 use serde::{Deserialize, Serialize};
-
-use crate::domain::specification::{RefusedSpec, SettingsReport};
-use crate::domain::state::ClusterSpec;
-use crate::postgres::settings_view::FileError;
 
 /// So often in a row a server has to die with new settings until the last good ones are tried.
 const DEATHS_MAX: u32 = 2;
@@ -396,5 +395,4 @@ impl SettingsTrial {
 }
 
 #[cfg(test)]
-#[path = "settings_trial_test.rs"]
 mod tests;

@@ -5,17 +5,17 @@
 
 use std::time::Duration;
 
-use super::archive::Wanted;
-use super::member_slot::Need;
-use super::{PgDatabase, awake, lock};
-use crate::agent::driver::{Upkeep, UpkeepDuty};
-use crate::agent::steps::slots::{self, ARCHIVE, PREFIX, Step, Watch, target};
-use crate::domain::alarm::{Alarm, AlarmCode, NoticeCode};
-use crate::domain::types::{Lsn, MemberName};
-use crate::postgres::connect;
-use crate::postgres::feedback;
-use crate::postgres::sql::Session;
-use crate::postgres::status::{PrimaryStatus, Slot};
+use quorate_agent::driver::{Upkeep, UpkeepDuty};
+use quorate_agent::steps::slots::{self, ARCHIVE, PREFIX, Step, Watch, target};
+use quorate_domain::alarm::{Alarm, AlarmCode, NoticeCode};
+use quorate_postgres::sql::Session;
+use quorate_postgres::status::{PrimaryStatus, Slot};
+use quorate_postgres::{connect, feedback};
+use quorate_types::{Lsn, MemberName};
+
+use crate::archive::Wanted;
+use crate::member_slot::Need;
+use crate::{PgDatabase, awake, lock};
 
 /// How long the release of dead rows may take.
 const RELEASE: Duration = Duration::from_secs(1);
@@ -157,15 +157,15 @@ impl PgDatabase {
     pub(super) async fn advance_slots(
         &self,
         members: &[(MemberName, Lsn)],
-    ) -> super::error::Result<()> {
+    ) -> crate::error::Result<()> {
         self.running()?;
         let mut session = self.take_worker();
-        let slots = session.slots().await.map_err(super::error::sql)?;
+        let slots = session.slots().await.map_err(crate::error::sql)?;
         for (member, at) in members {
             let slot = slots.get(&member.slot_name());
             if let Some((slot, to)) = slot.and_then(|s| Some((s, target(s, Some(*at), Some(at))?)))
             {
-                session.advance_slot(&slot.name, to).await.map_err(super::error::sql)?;
+                session.advance_slot(&slot.name, to).await.map_err(crate::error::sql)?;
             }
         }
         self.worker.put(session);

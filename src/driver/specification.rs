@@ -7,15 +7,15 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use quorate_agent::driver::Error;
+use quorate_domain::state::ClusterSpec;
+use quorate_postgres::{conf, dry_start, files, hba, start};
 use tracing::warn;
 
-use super::conf::{Files, WAL_SENDERS_MAX, parse_operator};
-use super::error::{self, Result};
-use super::settings_trial::{Kept, ServerSettings, Verdict};
-use super::{PgDatabase, blocking, lock};
-use crate::agent::driver::Error;
-use crate::domain::state::ClusterSpec;
-use crate::postgres::{conf, dry_start, files, hba, start};
+use crate::conf::{Files, WAL_SENDERS_MAX, parse_operator};
+use crate::error::{self, Result};
+use crate::settings_trial::{Kept, ServerSettings, Verdict};
+use crate::{PgDatabase, blocking, lock};
 
 /// How long a part may be judged: an upkeep has less than twice as long. A start has to wait no
 /// longer than that it is a failover sooner.

@@ -7,9 +7,10 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use super::survey::{LogMarks, first_news_of, news_of};
-use super::{PgDatabase, blocking, lock};
-use crate::postgres::activity;
+use quorate_postgres::activity;
+
+use crate::survey::{LogMarks, first_news_of, news_of};
+use crate::{PgDatabase, blocking, lock};
 
 /// So long may nothing be done.
 const STILL: Duration = Duration::from_secs(30);

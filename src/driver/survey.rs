@@ -8,18 +8,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use quorate_agent::driver::{Error, Survey};
+use quorate_host::disk::space;
+use quorate_postgres::distribution::{Machine, Starter};
+use quorate_postgres::layout::Layout;
+use quorate_postgres::words::{self, Words};
+use quorate_postgres::{aside, reserve};
+use quorate_types::space::{Aside, Disks, Level};
 use tracing::{debug, warn};
 
-use super::error::{self, Result};
-use super::{PgDatabase, blocking, lock};
-use crate::agent::driver::{Error, Survey};
-use crate::disk::space;
-use crate::domain::space::{Aside, Disks, Level};
-use crate::postgres::aside;
-use crate::postgres::distribution::{Machine, Starter};
-use crate::postgres::layout::Layout;
-use crate::postgres::reserve;
-use crate::postgres::words::{self, Words};
+use crate::error::{self, Result};
+use crate::{PgDatabase, blocking, lock};
 
 /// How often is looked for what would start a server beside us: there may be hundreds of units to
 /// read.

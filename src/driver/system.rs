@@ -7,17 +7,17 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+use quorate_agent::driver::UpkeepDuty;
+use quorate_domain::alarm::{Alarm, AlarmCode, NoticeCode};
+use quorate_domain::specification::SpecChange;
+use quorate_postgres::manual_edits::SYSTEM_FILE;
+use quorate_postgres::words::Words;
+use quorate_postgres::{conf, files};
 use tracing::warn;
 
-use super::conf::parse_operator;
-use super::error::{self, Result};
-use super::{PgDatabase, blocking, lock};
-use crate::agent::driver::UpkeepDuty;
-use crate::domain::alarm::{Alarm, AlarmCode, NoticeCode};
-use crate::domain::specification::SpecChange;
-use crate::postgres::manual_edits::SYSTEM_FILE;
-use crate::postgres::words::Words;
-use crate::postgres::{conf, files};
+use crate::conf::parse_operator;
+use crate::error::{self, Result};
+use crate::{PgDatabase, blocking, lock};
 
 /// So often in a row a server has to die with these settings until it is started without.
 const DEATHS_MAX: u32 = 2;

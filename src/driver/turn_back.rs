@@ -7,22 +7,21 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_agent::driver::{Error, Rewound};
+use quorate_domain::desired::FollowDuty;
+use quorate_domain::lineage::Relation;
+use quorate_domain::record::DataMark;
+use quorate_host::clock::{BootClock, Clock};
+use quorate_postgres::layout::Layout;
+use quorate_postgres::os_user::OsUser;
+use quorate_postgres::rewind::{self, Outcome};
+use quorate_postgres::{controldata, history};
+use quorate_types::{Epoch, Lsn};
 use tokio::sync::watch;
 use tracing::{info, warn};
 
-use super::error::{self, Result, timed_out};
-use super::{PgDatabase, blocking, disk_space, lock};
-use crate::agent::driver::{Error, Rewound};
-use crate::clock::{BootClock, Clock};
-use crate::domain::desired::FollowDuty;
-use crate::domain::lineage::Relation;
-use crate::domain::record::DataMark;
-use crate::domain::types::{Epoch, Lsn};
-use crate::postgres::controldata;
-use crate::postgres::history;
-use crate::postgres::layout::Layout;
-use crate::postgres::os_user::OsUser;
-use crate::postgres::rewind::{self, Outcome};
+use crate::error::{self, Result, timed_out};
+use crate::{PgDatabase, blocking, disk_space, lock};
 
 /// How long crash recovery and a rewind may take, each.
 const REWIND: Duration = Duration::from_secs(3600);
@@ -64,7 +63,7 @@ impl Drop for Under {
 }
 
 impl PgDatabase {
-    /// See [`crate::agent::driver::Database::may_rewind`].
+    /// See [`quorate_agent::driver::Database::may_rewind`].
     pub(super) async fn may_rewind(&self, duty: &FollowDuty) -> Result<()> {
         // The record says something else once the rewind is begun.
         let foreign = self.load_record().await?.is_some_and(|r| r.data == DataMark::Foreign);
@@ -72,7 +71,7 @@ impl PgDatabase {
         self.await_primary(duty, true).await.map(drop)
     }
 
-    /// See [`crate::agent::driver::Database::prepare_rewind`]. It runs in a task as well: the copying of
+    /// See [`quorate_agent::driver::Database::prepare_rewind`]. It runs in a task as well: the copying of
     /// WAL ends by itself, and until then nobody else touches the directory.
     pub(super) async fn prepare_rewind(&self, duty: &FollowDuty) -> Result<Option<String>> {
         self.refuse_running()?;
@@ -96,7 +95,7 @@ impl PgDatabase {
             Relation::Prefix => None,
         };
         let job = rewind::Job {
-            source: self.source(&duty.address, super::REWIND_USER).await?,
+            source: self.source(&duty.address, crate::REWIND_USER).await?,
             expected: place.system_id,
             diverged_at,
             lineage: duty.lineage.0.iter().map(|e| e.epoch.timeline()).collect(),
@@ -203,7 +202,7 @@ impl PgDatabase {
         let wal = self.settings.layout.wal_dir();
         let read = blocking(move || history::read(&wal, own.timeline())).await?;
         let history = read.map_err(|e| Error::Failed(e.to_string()))?;
-        let lineage = super::seal::lineage(own.timeline(), history.as_ref());
+        let lineage = crate::seal::lineage(own.timeline(), history.as_ref());
         let granted = duty.lineage.0.iter().any(|e| e.epoch == own);
         Ok(if granted {
             Some(format!("its timeline {own} has the number of an epoch of the lineage"))

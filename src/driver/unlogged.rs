@@ -5,10 +5,11 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use super::error::{self, Result};
-use super::{PgDatabase, lock};
-use crate::postgres::connect;
-use crate::postgres::sql::Session;
+use quorate_postgres::connect;
+use quorate_postgres::sql::Session;
+
+use crate::error::{self, Result};
+use crate::{PgDatabase, lock};
 
 /// Maximum number of names that are reported.
 const NAMES_MAX: usize = 10;

@@ -5,18 +5,19 @@
 
 use std::time::{Duration, Instant};
 
-use super::conf::Files;
-use super::error::{self, Result};
-use super::settings_report::held_alarms;
-use super::{PgDatabase, awake, hazards, lock};
-use crate::agent::driver::{Upkeep, UpkeepDuty};
-use crate::domain::alarm::{Alarm, AlarmCode};
-use crate::domain::specification::{PendingSetting, SettingsReport};
-use crate::domain::state::SynchronousMode;
-use crate::postgres::conf::{SLOT_SYNC_MAJOR, syncs_slots};
-use crate::postgres::connect::{self, Row};
-use crate::postgres::sql::Session;
-use crate::postgres::status::PrimaryStatus;
+use quorate_agent::driver::{Upkeep, UpkeepDuty};
+use quorate_domain::alarm::{Alarm, AlarmCode};
+use quorate_domain::specification::{PendingSetting, SettingsReport};
+use quorate_domain::state::SynchronousMode;
+use quorate_postgres::conf::{SLOT_SYNC_MAJOR, syncs_slots};
+use quorate_postgres::connect::{self, Row};
+use quorate_postgres::sql::Session;
+use quorate_postgres::status::PrimaryStatus;
+
+use crate::conf::Files;
+use crate::error::{self, Result};
+use crate::settings_report::held_alarms;
+use crate::{PgDatabase, awake, hazards, lock};
 
 /// How often weakened commits are looked for.
 const WEAKENED_EVERY: Duration = Duration::from_secs(30);

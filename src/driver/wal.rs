@@ -3,14 +3,15 @@
 //! Owns the two questions and their bounds. The statement about the archive is one row, asked as
 //! often as slots are looked after.
 
-use super::error::{self, Result};
-use super::{PgDatabase, lock};
-use crate::agent::steps::slots::ARCHIVE;
-use crate::domain::alarm::{Alarm, AlarmCode};
-use crate::domain::types::Lsn;
-use crate::postgres::connect::{self, Row};
-use crate::postgres::sql::Session;
-use crate::postgres::status::{PrimaryStatus, Slot};
+use quorate_agent::steps::slots::ARCHIVE;
+use quorate_domain::alarm::{Alarm, AlarmCode};
+use quorate_postgres::connect::{self, Row};
+use quorate_postgres::sql::Session;
+use quorate_postgres::status::{PrimaryStatus, Slot};
+use quorate_types::Lsn;
+
+use crate::error::{self, Result};
+use crate::{PgDatabase, lock};
 
 /// A slot that keeps more than this is told of.
 const SLOT_BYTES_MAX: u64 = 4 << 30;

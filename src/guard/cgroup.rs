@@ -10,8 +10,8 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use super::init;
-use super::sys::{self, Forked};
+use crate::init;
+use crate::sys::{self, Forked};
 
 /// A cgroup v2 directory that holds one process tree.
 pub struct Cgroup {
@@ -80,7 +80,7 @@ impl Cgroup {
         close(3, low - 1);
         close(low + 1, high - 1);
         close(high + 1, i32::MAX);
-        let end_of_time = crate::domain::types::BootTime::from_nanos(u64::MAX);
+        let end_of_time = quorate_types::BootTime::from_nanos(u64::MAX);
         while !sys::wait_readable(guard.as_fd(), end_of_time) {}
         init::exit(i32::from(self.kill().is_err()))
     }

@@ -12,20 +12,20 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use quorate_types::{BootTime, GuardId};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::process::Command;
 use tokio::sync::{oneshot, watch};
 use tokio::time::timeout;
 
-use super::daemon::exit_code;
-use super::proof::{self, Proof, ProofError};
-use super::protocol::{EVENT_ID, PACKET_BYTES_MAX, Reply, Request};
-use super::refusal::Refusal;
-use super::spec::StartSpec;
-use super::status::{FencingKind, Status, TreeState};
-use super::{LOG_FILE, SOCKET_FILE, cgroup, socket};
-use crate::domain::types::{BootTime, GuardId};
+use crate::daemon::exit_code;
+use crate::proof::{self, Proof, ProofError};
+use crate::protocol::{EVENT_ID, PACKET_BYTES_MAX, Reply, Request};
+use crate::refusal::Refusal;
+use crate::spec::StartSpec;
+use crate::status::{FencingKind, Status, TreeState};
+use crate::{LOG_FILE, SOCKET_FILE, cgroup, socket};
 
 /// Longest wait for the answer to a request.
 const REQUEST_WAIT: Duration = Duration::from_secs(1);

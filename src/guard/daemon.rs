@@ -6,10 +6,10 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use nix::fcntl::{Flock, FlockArg};
+use quorate_types::GuardId;
 
-use super::server::Guard;
-use super::{init, sys};
-use crate::domain::types::GuardId;
+use crate::server::Guard;
+use crate::{init, sys};
 
 /// Exit codes of the process that starts the guard; 0: the guard is ready.
 pub mod exit_code {
@@ -33,7 +33,7 @@ pub fn main(args: &[OsString]) -> i32 {
     };
     // `hanode` has its own memory left out of core dumps, and its children inherit that. What runs here
     // holds no secret of the nodes, and a dump of PostgreSQL is worth having.
-    if let Err(e) = std::fs::write(super::DUMP_FILTER, super::DUMP_USUAL) {
+    if let Err(e) = std::fs::write(crate::DUMP_FILTER, crate::DUMP_USUAL) {
         sys::log(&format!("core dumps: {e}"));
     }
     // Descriptors that whoever executed us forgot to close: they would stay open for a long time.

@@ -6,11 +6,11 @@
 use std::ffi::CStr;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 
-use super::prepared::Prepared;
-use super::refusal::Stage;
-use super::socket;
-use super::status::FencingKind;
-use super::sys::{self, Forked};
+use crate::prepared::Prepared;
+use crate::refusal::Stage;
+use crate::socket;
+use crate::status::FencingKind;
+use crate::sys::{self, Forked};
 
 /// Longest message between guard and init, in bytes.
 pub const MESSAGE_BYTES_MAX: usize = 8;

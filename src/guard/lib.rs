@@ -39,9 +39,6 @@ pub const DUMP_FILTER: &str = "/proc/self/coredump_filter";
 /// What they hold where nobody says otherwise.
 const DUMP_USUAL: &str = "0x33";
 
-use quorate_domain as domain;
-use quorate_host::clock;
-
 pub use client::{Error, GuardClient, prove_empty};
 pub use daemon::main;
 pub use proof::{Proof, ProofError};

@@ -1,11 +1,10 @@
 //! A start specification in the form that system calls take.
 
 use std::ffi::{CString, OsStr};
-use std::io;
 use std::os::unix::ffi::OsStrExt;
-use std::ptr;
+use std::{io, ptr};
 
-use super::spec::{Credentials, StartSpec};
+use crate::spec::{Credentials, StartSpec};
 
 /// Strings that end in NUL and arrays that end in null, made before the fork: a forked process
 /// only points at them.

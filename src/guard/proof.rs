@@ -7,13 +7,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use nix::fcntl::{Flock, FlockArg};
+use quorate_host::clock::boot_now;
+use quorate_types::BootTime;
 
-use super::cgroup;
-use super::record::Record;
-use super::status::FencingKind;
-use super::{LOCK_FILE, RECORD_FILE, sys};
-use crate::clock::boot_now;
-use crate::domain::types::BootTime;
+use crate::record::Record;
+use crate::status::FencingKind;
+use crate::{LOCK_FILE, RECORD_FILE, cgroup, sys};
 
 /// How often a cgroup is asked whether it is empty.
 const CGROUP_POLL: Duration = Duration::from_millis(5);

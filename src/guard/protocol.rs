@@ -14,10 +14,11 @@ use std::ffi::OsString;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
-use super::refusal::{Refusal, Stage};
-use super::spec::{Credentials, StartSpec};
-use super::status::{Exit, FencingKind, Status, TreeState};
-use crate::domain::types::{BootTime, GuardId};
+use quorate_types::{BootTime, GuardId};
+
+use crate::refusal::{Refusal, Stage};
+use crate::spec::{Credentials, StartSpec};
+use crate::status::{Exit, FencingKind, Status, TreeState};
 
 /// Longest packet that either side sends or takes, in bytes. A start request is the only long one.
 pub const PACKET_BYTES_MAX: usize = 64 * 1024;

@@ -5,12 +5,11 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+use quorate_types::GuardId;
 use serde::{Deserialize, Serialize};
 
-use super::RECORD_FILE;
-use super::status::FencingKind;
-use super::sys;
-use crate::domain::types::GuardId;
+use crate::status::FencingKind;
+use crate::{RECORD_FILE, sys};
 
 /// Contents of `guard.json`. Written when the guard starts, and again when the init exists and
 /// before it may start anything: no process of a tree ever ran that is not in the record.

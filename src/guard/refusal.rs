@@ -2,7 +2,7 @@
 
 use std::io;
 
-use crate::domain::types::BootTime;
+use quorate_types::BootTime;
 
 /// The step at which a start failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -7,20 +7,20 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use nix::fcntl::Flock;
+use quorate_host::clock::boot_now;
 use quorate_host::priority;
+use quorate_types::{BootTime, GuardId};
 
-use super::daemon::{self, exit_code};
-use super::init::Message;
-use super::protocol::{DecodeError, EVENT_ID, PACKET_BYTES_MAX, Reply, Request};
-use super::record::Record;
-use super::refusal::Refusal;
-use super::spec::StartSpec;
-use super::status::{Status, TreeState};
-use super::timer::Deadline;
-use super::tree::{self, Surroundings, Tree};
-use super::{LOCK_FILE, SOCKET_FILE, proof, socket, sys};
-use crate::clock::boot_now;
-use crate::domain::types::{BootTime, GuardId};
+use crate::daemon::{self, exit_code};
+use crate::init::Message;
+use crate::protocol::{DecodeError, EVENT_ID, PACKET_BYTES_MAX, Reply, Request};
+use crate::record::Record;
+use crate::refusal::Refusal;
+use crate::spec::StartSpec;
+use crate::status::{Status, TreeState};
+use crate::timer::Deadline;
+use crate::tree::{self, Surroundings, Tree};
+use crate::{LOCK_FILE, SOCKET_FILE, proof, socket, sys};
 
 /// A guard that nobody talks to and that guards nothing leaves after this time.
 const UNATTENDED_MAX: Duration = Duration::from_secs(600);

@@ -4,7 +4,7 @@ use std::ffi::CString;
 use std::io;
 use std::path::PathBuf;
 
-use super::status::FencingKind;
+use crate::status::FencingKind;
 
 /// User and groups that a process takes on.
 #[derive(Debug, Clone, PartialEq, Eq)]

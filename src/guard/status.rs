@@ -2,9 +2,8 @@
 
 use std::fmt;
 
+use quorate_types::{BootTime, GuardId};
 use serde::{Deserialize, Serialize};
-
-use crate::domain::types::{BootTime, GuardId};
 
 /// How a process tree is killed when its guard dies, strongest first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -4,8 +4,8 @@ use std::fs;
 use std::io::{self, Write};
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 
-use crate::clock::boot_now;
-use crate::domain::types::BootTime;
+use quorate_host::clock::boot_now;
+use quorate_types::BootTime;
 
 /// The error number of `error`; `EIO` where it has none.
 pub fn errno_of(error: &io::Error) -> i32 {

@@ -6,9 +6,9 @@ use nix::sys::signal::{SigEvent, SigevNotify, Signal};
 use nix::sys::time::TimeSpec;
 use nix::sys::timer::{Expiration, Timer, TimerSetTimeFlags};
 use nix::time::ClockId;
+use quorate_types::BootTime;
 
-use super::refusal::Refusal;
-use crate::domain::types::BootTime;
+use crate::refusal::Refusal;
 
 /// A deadline further away than this is taken for a mistake in a unit.
 const DEADLINE_AHEAD_MAX: Duration = Duration::from_secs(3600);
@@ -67,8 +67,9 @@ impl Deadline {
 
 #[cfg(test)]
 mod tests {
+    use quorate_host::clock::boot_now;
+
     use super::*;
-    use crate::clock::boot_now;
 
     #[test]
     fn a_deadline_moves_forward_only_and_stays_near() {

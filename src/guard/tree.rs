@@ -1,19 +1,18 @@
 //! The process tree of a guard: how it is started, fenced, and seen to end.
 
-use std::fs;
-use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
+use std::{fs, io};
 
-use super::cgroup::{Cgroup, Watcher};
-use super::init::{self, Message};
-use super::prepared::Prepared;
-use super::record::Record;
-use super::refusal::{Refusal, Stage};
-use super::socket;
-use super::spec::StartSpec;
-use super::status::{Exit, FencingKind, TreeState};
-use super::sys::{self, Forked};
+use crate::cgroup::{Cgroup, Watcher};
+use crate::init::{self, Message};
+use crate::prepared::Prepared;
+use crate::record::Record;
+use crate::refusal::{Refusal, Stage};
+use crate::socket;
+use crate::spec::StartSpec;
+use crate::status::{Exit, FencingKind, TreeState};
+use crate::sys::{self, Forked};
 
 /// What a start needs from the guard.
 pub struct Surroundings<'a> {

@@ -15,12 +15,12 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 /// The runtime that everything which waits is generic over.
-pub use openraft::AsyncRuntime;
-use openraft::OptionalSend;
+pub use openraft_rt::AsyncRuntime;
+use openraft_rt::OptionalSend;
 use openraft_rt_tokio::{TokioMpsc, TokioMutex, TokioOneshot, TokioRuntime, TokioWatch};
+use quorate_types::BootTime;
 
 use crate::clock::boot_now;
-use crate::domain::types::BootTime;
 
 /// An instant on CLOCK_BOOTTIME. Its arithmetic saturates instead of panicking.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -61,7 +61,7 @@ impl Sub for BootInstant {
         self.0.since(earlier.0)
     }
 }
-impl openraft::Instant for BootInstant {
+impl openraft_rt::Instant for BootInstant {
     fn now() -> Self {
         Self(boot_now())
     }

@@ -5,7 +5,7 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use quorate_domain::types::{BootTime, WallMillis};
+use quorate_types::{BootTime, WallMillis};
 
 /// A source of time. Production reads the kernel's; the simulator has its own.
 pub trait Clock: Send + Sync + 'static {

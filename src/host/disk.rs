@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 
 use nix::sys::statvfs::statvfs;
-use quorate_domain::space::{Inodes, Space};
+use quorate_types::space::{Inodes, Space};
 
 /// Room on the file system of `path`, as its users without privileges have it. It waits for the disk.
 ///

@@ -7,9 +7,8 @@ use std::future::{Future, poll_fn};
 use std::pin::Pin;
 use std::task::Poll;
 
-pub use crate::raft::AsyncRuntime as Runtime;
-#[cfg(not(quorate_sim))]
-pub use crate::raft::runtime::BootRuntime;
+pub use crate::boot_runtime::BootRuntime;
+pub use openraft_rt::AsyncRuntime as Runtime;
 
 /// A future on the heap.
 pub type Boxed<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;

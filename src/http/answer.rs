@@ -1,14 +1,14 @@
 //! From a request to an answer.
 
 use quorate_domain::own::Own;
-use quorate_domain::types::{ClusterName, MemberName};
+use quorate_types::{ClusterName, MemberName};
 use serde_json::Value;
 
-use super::document;
-use super::health::{Check, PATHS};
-use super::metrics::{self, Tally};
-use super::request::Asked;
-use super::sight::Sight;
+use crate::document;
+use crate::health::{Check, PATHS};
+use crate::metrics::{self, Tally};
+use crate::request::Asked;
+use crate::sight::Sight;
 
 const JSON: &str = "application/json";
 const TEXT: &str = "text/plain; charset=utf-8";
@@ -154,7 +154,7 @@ fn told(
         return Answer::text(403, text);
     }
     // An empty list would read as a cluster without members or failovers.
-    if !sight.clusters.contains_key(&own.cluster) && super::words::following(own).is_none() {
+    if !sight.clusters.contains_key(&own.cluster) && crate::words::following(own).is_none() {
         return Answer::text(502, "no controller has sent the state of the cluster yet");
     }
     match path {
@@ -178,10 +178,10 @@ fn refuse_change(path: &str) -> Answer {
 
 #[cfg(test)]
 mod tests {
-    use quorate_domain::fixture_test::{cluster, m};
+    use quorate_domain::fixture::{cluster, m};
 
     use super::*;
-    use crate::fixture_test::{Case, case};
+    use crate::fixture::{Case, case};
 
     fn port(member: &str) -> Port {
         let member = Some((cluster(), m(member)));

@@ -9,12 +9,12 @@ use quorate_domain::operation::Later;
 use quorate_domain::own::Own;
 use quorate_domain::specification::{NOT_SHOWN, shown_value, without_options};
 use quorate_domain::state::{ClusterState, OperationKind, SynchronousMode};
-use quorate_domain::types::{Lsn, MemberName, WallMillis};
+use quorate_types::{Lsn, MemberName, WallMillis};
 use serde_json::{Map, Value, json};
 
-use super::health::READY_LAG_BYTES;
-use super::sight::{Cluster, Confirms, Other, Sight};
-use super::words::{self, PATRONI, Role, State, streams};
+use crate::health::READY_LAG_BYTES;
+use crate::sight::{Cluster, Confirms, Other, Sight};
+use crate::words::{self, PATRONI, Role, State, streams};
 
 /// What PostgreSQL writes down where nobody told it where to end its recovery, which is always.
 const REASON: &str = "no recovery target specified";
@@ -314,7 +314,7 @@ pub(crate) fn config(sight: &Sight, own: &Own) -> Option<Value> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fixture_test::{Case, case};
+    use crate::fixture::{Case, case};
 
     #[test]
     fn a_primary_and_a_standby_say_what_tools_read() {

@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_domain::backup::{Base, Coverage};
-use quorate_domain::fixture_test::{self as domain, Bench, at_ms, m};
+use quorate_domain::fixture::{self as domain, Bench, at_ms, m};
 use quorate_domain::lease::{HolderLease, Timing};
 use quorate_domain::observation::Condition;
 use quorate_domain::own::{Own, Server, Stream};
-use quorate_domain::types::{Epoch, Lsn, Tags, WallMillis};
+use quorate_types::{Epoch, Lsn, Tags, WallMillis};
 
-use super::metrics::TABLE;
-use super::sight::{Cluster, Led, Other, Peer, Raft, Sight};
+use crate::metrics::TABLE;
+use crate::sight::{Cluster, Led, Other, Peer, Raft, Sight};
 
 /// What the member of the node is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -6,9 +6,9 @@
 use quorate_domain::own::Own;
 use serde_json::Value;
 
-use super::request::Asked;
-use super::sight::{Confirms, Sight};
-use super::words::{self, Role, State, streams};
+use crate::request::Asked;
+use crate::sight::{Confirms, Sight};
+use crate::words::{self, Role, State, streams};
 
 /// How far a standby may be behind to be ready, where nothing else is said, in bytes.
 pub(crate) const READY_LAG_BYTES: u64 = 1 << 20;
@@ -155,10 +155,10 @@ mod tests {
     use quorate_domain::backup::Coverage;
     use quorate_domain::observation::Condition;
     use quorate_domain::standby::Following;
-    use quorate_domain::types::{Epoch, Lsn, WallMillis};
+    use quorate_types::{Epoch, Lsn, WallMillis};
 
     use super::*;
-    use crate::fixture_test::{Case, case};
+    use crate::fixture::{Case, case};
 
     /// The states of a member, as a table of Patroni's interface names them: the primary, a server that is
     /// about to be one, standbys that confirm nothing, by priority and in a quorum, one that serves no

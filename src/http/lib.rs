@@ -31,12 +31,13 @@ mod sight;
 mod words;
 
 #[cfg(test)]
-mod fixture_test;
-#[cfg(test)]
-mod manual_test;
+mod fixture;
 
 pub use answer::{Answer, Port, answer};
 pub use metrics::Tally;
 pub use request::{Asked, Caller};
 pub use server::serve;
 pub use sight::{Cluster, Led, Other, Peer, Raft, Sight};
+
+#[cfg(test)]
+mod tests;

@@ -15,12 +15,12 @@ use quorate_domain::event::EventKind;
 use quorate_domain::observation::{Condition, StandbyView};
 use quorate_domain::own::Own;
 use quorate_domain::state::{ClusterState, Phase};
-use quorate_domain::types::{Epoch, WallMillis};
+use quorate_types::{Epoch, WallMillis};
 
-use super::answer::Port;
-use super::document::last_seen;
-use super::sight::{Confirms, Led, Raft, Sight};
-use super::words::{self, Role, State, streams};
+use crate::answer::Port;
+use crate::document::last_seen;
+use crate::sight::{Confirms, Led, Raft, Sight};
+use crate::words::{self, Role, State, streams};
 pub use table::{Kind, Metric, TABLE, page};
 pub use tally::Tally;
 
@@ -311,12 +311,12 @@ impl Takeover {
 #[cfg(test)]
 mod tests {
     use quorate_domain::alarm::{Alarm, AlarmCode};
-    use quorate_domain::fixture_test::{cluster, m};
+    use quorate_domain::fixture::{cluster, m};
     use quorate_domain::observation::ClientSlot;
-    use quorate_domain::space::Space;
+    use quorate_types::space::Space;
 
     use super::*;
-    use crate::fixture_test::{Case, case};
+    use crate::fixture::{Case, case};
 
     /// The lines of a node on which everything that can be told is so.
     fn lines() -> Vec<String> {

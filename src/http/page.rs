@@ -26,9 +26,9 @@ use quorate_domain::access::Role;
 use serde_json::{Value, json};
 use tokio::sync::{Semaphore, watch};
 
-use super::answer::{Answer, Port};
-use super::request::{Asked, Caller};
-use super::server::{Body, full};
+use crate::answer::{Answer, Port};
+use crate::request::{Asked, Caller};
+use crate::server::{Body, full};
 pub use act::{Act, Deed};
 use door::Door;
 
@@ -42,12 +42,12 @@ const PAGES_MAX: usize = 128;
 
 /// The files of the page: path, kind, content.
 const FILES: &[(&str, &str, &str)] = &[
-    (HOME, "text/html; charset=utf-8", include_str!("page.html")),
-    ("/page/page.css", "text/css; charset=utf-8", include_str!("page.css")),
-    ("/page/page.js", "text/javascript; charset=utf-8", include_str!("page.js")),
-    ("/page/draw.js", "text/javascript; charset=utf-8", include_str!("draw.js")),
-    ("/page/act.js", "text/javascript; charset=utf-8", include_str!("act.js")),
-    ("/page/icon.svg", "image/svg+xml", include_str!("icon.svg")),
+    (HOME, "text/html; charset=utf-8", include_str!("page/page.html")),
+    ("/page/page.css", "text/css; charset=utf-8", include_str!("page/page.css")),
+    ("/page/page.js", "text/javascript; charset=utf-8", include_str!("page/page.js")),
+    ("/page/draw.js", "text/javascript; charset=utf-8", include_str!("page/draw.js")),
+    ("/page/act.js", "text/javascript; charset=utf-8", include_str!("page/act.js")),
+    ("/page/icon.svg", "image/svg+xml", include_str!("page/icon.svg")),
 ];
 
 /// What the page needs of its node.

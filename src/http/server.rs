@@ -24,9 +24,9 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 use tracing::debug;
 
-use super::answer::Answer;
-use super::page::Page;
-use super::request::{Asked, Caller};
+use crate::answer::Answer;
+use crate::page::Page;
+use crate::request::{Asked, Caller};
 
 /// Most connections at a time; at one more the newest is closed.
 const CONNECTIONS_MAX: usize = 512;

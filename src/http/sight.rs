@@ -9,7 +9,7 @@ use quorate_domain::backup::Coverage;
 use quorate_domain::observation::{Condition, StandbyView};
 use quorate_domain::own::Own;
 use quorate_domain::state::ClusterState;
-use quorate_domain::types::{BootTime, ClusterName, Lsn, MemberName, WallMillis};
+use quorate_types::{BootTime, ClusterName, Lsn, MemberName, WallMillis};
 
 /// After so long without an answer of a controller nothing is said that only a controller knows. An
 /// election is over much earlier.
@@ -168,7 +168,7 @@ impl Sight {
     /// How far a standby of the node is behind the newest position of the primary that it has heard of, in
     /// what it has received, and in what it has replayed. `None` where no such position is known.
     pub(crate) fn lag(&self, own: &Own) -> Option<(u64, u64)> {
-        if let Some(state) = super::words::following(own) {
+        if let Some(state) = crate::words::following(own) {
             return Some((state.lag_bytes, state.lag_bytes));
         }
         let cluster = self.clusters.get(&own.cluster);

@@ -3,11 +3,10 @@
 //! Tools compare these words and numbers, so each has to mean there what it means here (Patroni's
 //! `docs/rest_api.rst`, and its table of states, whose numbers are fixed).
 
-use quorate_domain::calendar;
 use quorate_domain::observation::{Condition, Data, Progress, StandbyView};
 use quorate_domain::own::Own;
 use quorate_domain::standby::Following;
-use quorate_domain::types::{BootTime, Tags};
+use quorate_types::{BootTime, Tags, calendar};
 use serde_json::{Map, Value, json};
 
 /// The version whose interface this is.

@@ -15,9 +15,9 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio_rustls::LazyConfigAcceptor;
 use tracing::debug;
 
-use super::Identity;
-use super::connection::Connection;
-use super::peer::Way;
+use crate::Identity;
+use crate::connection::Connection;
+use crate::peer::Way;
 
 /// How long a greeting may take.
 pub(super) const GREETING: Duration = Duration::from_secs(5);

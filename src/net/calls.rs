@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use tonic::{Code, Request, Response, Status};
 
-use super::{Caller, Channel, DialOptions, Error, Identity, Stranger, dial};
+use crate::{Caller, Channel, DialOptions, Error, Identity, Stranger, dial};
 
 /// How often connections are made anew while the secret changes.
 const GREET_AGAIN: Duration = Duration::from_secs(5);

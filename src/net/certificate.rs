@@ -4,15 +4,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use rustls::ServerConfig;
+use rustls::client::verify_server_name;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::server::ParsedCertificate;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::TLS13;
-use rustls::{ServerConfig, client::verify_server_name};
 use x509_cert::der::Decode as _;
 
-use super::keys::{H2, provider};
+use crate::keys::{H2, provider};
 
 /// A certificate with its key that clients can be shown.
 #[derive(Clone)]

@@ -8,8 +8,8 @@ use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tonic::transport::server::Connected;
 
-use super::peer::{Peer, Way};
-use super::protection::PlainConnection;
+use crate::peer::{Peer, Way};
+use crate::protection::PlainConnection;
 
 /// A connection, encrypted or not.
 pub(super) struct Connection {

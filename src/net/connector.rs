@@ -8,18 +8,19 @@ use std::task::{Context, Poll};
 
 use hyper_util::rt::TokioIo;
 use nix::sys::socket::{setsockopt, sockopt};
+use quorate_host::resolver;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
-use tonic::codegen::{Service, http::Uri};
+use tonic::codegen::Service;
+use tonic::codegen::http::Uri;
 
-use super::connection::Connection;
-use super::keys::{ANY_NODE, stranger};
-use super::{Caller, DialOptions, Identity, Stranger, Way};
-use quorate_host::resolver;
+use crate::connection::Connection;
+use crate::keys::{ANY_NODE, stranger};
+use crate::{Caller, DialOptions, Identity, Stranger, Way};
 
 /// Makes connections to nodes.
 pub(super) struct Connector {

@@ -7,10 +7,10 @@ use tonic::Status;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{self, Endpoint};
 
-use super::Error;
-use super::accept::GREETING;
-use super::connector::Connector;
-use super::identity::Caller;
+use crate::Error;
+use crate::accept::GREETING;
+use crate::connector::Connector;
+use crate::identity::Caller;
 
 /// A connection to a node. Every call over it shows who calls.
 pub type Channel = InterceptedService<transport::Channel, Caller>;

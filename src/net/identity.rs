@@ -11,11 +11,11 @@ use tonic::metadata::{Ascii, MetadataValue};
 use tonic::service::Interceptor;
 use tonic::{Request, Status};
 
-use super::certificate::OwnCertificate;
-use super::keys::{self, ANY_NODE, Keys};
-use super::met::Met;
-use super::protection::Protection;
-use super::{Error, FOR_NODE, KEY, Peer, Way};
+use crate::certificate::OwnCertificate;
+use crate::keys::{self, ANY_NODE, Keys};
+use crate::met::Met;
+use crate::protection::Protection;
+use crate::{Error, FOR_NODE, KEY, Peer, Way};
 
 /// Metadata key: name of the control plane.
 const CONTROL_PLANE: &str = "quorate-control-plane";

@@ -32,7 +32,7 @@ use rustls::{
     RootCertStore, ServerConfig, SignatureScheme,
 };
 
-use super::Error;
+use crate::Error;
 
 /// The protocol that is spoken inside, as clients of other languages ask for it.
 pub(super) const H2: &[u8] = b"h2";

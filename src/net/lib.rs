@@ -51,6 +51,9 @@ pub use place::Place;
 pub use protection::Protection;
 pub use serve::{Listener, bind, bind_socket, http_connections, serve, serve_socket};
 
+/// The socket below the `run_dir` of a node by which root and the user of the daemon call it.
+pub const API_SOCKET: &str = "api.sock";
+
 /// Why there is no way to a node, or from others to this one.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {

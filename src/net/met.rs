@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
-use super::keys::Proven;
+use crate::keys::Proven;
 
 /// Most nodes that are remembered: more than a control plane has.
 const NODES_MAX: usize = 4096;

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use futures_util::future::Either;
 use futures_util::{Stream, TryStreamExt as _};
+use quorate_host::resolver;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, UnixListener};
 use tonic::body::Body;
@@ -20,9 +21,8 @@ use tonic::service::Routes;
 use tonic::transport::Server;
 use tonic::transport::server::Connected as _;
 
-use super::accept::Incoming;
-use super::{Error, Identity, Peer};
-use quorate_host::resolver;
+use crate::accept::Incoming;
+use crate::{Error, Identity, Peer};
 
 /// So many calls of one connection may have been given up by their caller before they were looked
 /// at; at one more the connection is closed. A node that stood still finds that many, of peers that
@@ -156,7 +156,7 @@ impl Service<Call> for Door {
     }
 
     fn call(&mut self, call: Call) -> Self::Future {
-        if let Some(refusal) = super::browser::refusal(call.headers()) {
+        if let Some(refusal) = crate::browser::refusal(call.headers()) {
             return Either::Left(ready(Ok(refusal)));
         }
         let peer = call.extensions().get::<Peer>();

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use crate::domain::alarm::{Alarm, AlarmCode};
-use crate::watch;
+use quorate_domain::alarm::{Alarm, AlarmCode};
+use quorate_host::watch;
 
 /// Alarms of the node, from several places. Clones share them.
 #[derive(Debug, Clone)]

@@ -1,22 +1,22 @@
 //! The process that looks after the backups of this node's members.
 
+use quorate_backup::daemon::signals::DRAIN_TIMEOUT;
+use quorate_backup::daemon::trial;
+use quorate_config::Config;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tracing::warn;
 
-use super::child;
-use crate::backups::signals::DRAIN_TIMEOUT;
-use crate::backups::trial;
-use crate::config::Config;
+use crate::child;
 
 /// The supervisor of `hanode backup`. The process outlives the members, so that it can archive the WAL of their shutdown.
 pub(super) struct Process {
-    stop: crate::watch::Sender<bool>,
+    stop: quorate_host::watch::Sender<bool>,
     task: JoinHandle<()>,
 }
 
 impl Process {
     pub(super) fn start(config: Config) -> Self {
-        let (stop, stopping) = crate::watch::channel(false);
+        let (stop, stopping) = quorate_host::watch::channel(false);
         Self { stop, task: tokio::spawn(look_after(config, stopping)) }
     }
 
@@ -28,7 +28,7 @@ impl Process {
 }
 
 /// Keeps it running where the node has somewhere to write to. Where it has not, no log is kept for that any more.
-async fn look_after(config: Config, stopping: crate::watch::Receiver<bool>) {
+async fn look_after(config: Config, stopping: quorate_host::watch::Receiver<bool>) {
     if config.members.is_empty() {
         return;
     }

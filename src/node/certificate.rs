@@ -4,13 +4,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_config::{Problem, Tls, read_private};
+use quorate_domain::alarm::{Alarm, AlarmCode};
+use quorate_host::clock::{BootClock, Clock as _};
+use quorate_net::{Identity, OwnCertificate};
 use tracing::{info, warn};
 
-use super::alarms::NodeAlarms;
-use crate::clock::{BootClock, Clock as _};
-use crate::config::{Problem, Tls, read_private};
-use crate::domain::alarm::{Alarm, AlarmCode};
-use crate::net::{Identity, OwnCertificate};
+use crate::alarms::NodeAlarms;
 
 /// How often its files are looked at.
 const LOOK_EVERY: Duration = Duration::from_secs(10);

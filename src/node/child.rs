@@ -18,7 +18,11 @@ const PAUSE_MAX: Duration = Duration::from_secs(30);
 const WORKED: Duration = Duration::from_secs(60);
 
 /// Keeps `hanode TASK --config CONFIG` running until everything on this node is to stop.
-pub(super) async fn keep(task: &str, config: &Path, mut stopping: crate::watch::Receiver<bool>) {
+pub(super) async fn keep(
+    task: &str,
+    config: &Path,
+    mut stopping: quorate_host::watch::Receiver<bool>,
+) {
     let program = match std::env::current_exe() {
         Ok(program) => program,
         Err(error) => {

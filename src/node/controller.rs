@@ -11,24 +11,26 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_api::Proxies;
+use quorate_config::{Config, Role};
+use quorate_controller::Memory;
+use quorate_domain::alarm::{Alarm, AlarmCode};
+use quorate_host::clock::{BootClock, Clock as _};
+use quorate_host::runtime::BootRuntime;
+use quorate_net::Identity;
+use quorate_raft::Peer;
+use quorate_store::kv_rocks::KvRocks;
+use quorate_store::{Disk, StoreSpace};
+use quorate_types::space::Level;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tracing::{error, info, warn};
 
-use super::alarms::NodeAlarms;
-use super::learned::{Keeper, known};
-use super::server::Fronts;
-use super::view::Part;
-use super::{Error, Raft, dial_options, ended};
-use crate::api::Proxies;
-use crate::clock::{BootClock, Clock as _};
-use crate::config::{Config, Role};
-use crate::controller::{self, Memory};
-use crate::domain::alarm::{Alarm, AlarmCode};
-use crate::domain::space::Level;
-use crate::net::Identity;
-use crate::raft::{self, Disk, Peer, StoreSpace, kv_rocks::KvRocks};
-use crate::runtime::BootRuntime;
+use crate::alarms::NodeAlarms;
+use crate::learned::{Keeper, known};
+use crate::server::Fronts;
+use crate::view::Part;
+use crate::{Error, Raft, dial_options, ended};
 
 /// How long is waited at first and at most until the store is opened anew.
 const BACKOFF_MIN: Duration = Duration::from_millis(500);
@@ -187,7 +189,7 @@ impl Controller {
         };
         if let Some(raft) = &raft {
             if error.is_none() {
-                controller::leave_leadership(raft).await;
+                quorate_controller::leave_leadership(raft).await;
             }
             raft.shutdown().await;
         }
@@ -228,16 +230,17 @@ impl Controller {
         // Where others than those of the file were heard of there is a group, which may have lost
         // any of the file's: with an empty store it is looked for, and never founded anew.
         let grown = learned.keys().any(|id| !members.contains_key(id));
-        let mut options = raft::Options::new(self.node_id, members, &config.control_plane);
+        let mut options = quorate_raft::Options::new(self.node_id, members, &config.control_plane);
         options.learned = learned;
         options.may_found = !config.raft.join && !grown;
         options.heartbeat = Duration::from_millis(config.raft.heartbeat_ms);
         options.election_min = Duration::from_millis(config.raft.election_min_ms);
         options.election_max = Duration::from_millis(config.raft.election_max_ms);
-        let peers = raft::grpc::GrpcTransport::new(self.identity.clone(), dial_options());
+        let peers = crate::rpc::raft::GrpcTransport::new(self.identity.clone(), dial_options());
         let clock = self.clock.clone();
         let starting =
-            raft::open::<BootRuntime, _>(options, engine.clone(), peers, clock.clone()).await?;
+            quorate_raft::open::<BootRuntime, _>(options, engine.clone(), peers, clock.clone())
+                .await?;
         // The peers have to reach this node before it can take part.
         fronts.peers.set(Some(starting.service()));
         let raft = starting.start().await?;
@@ -245,21 +248,21 @@ impl Controller {
         fronts.take(Ok(Part { raft: raft.clone(), memory: memory.clone() }));
         let own = config.controllers.iter().find(|c| c.id == self.node_id);
         let (proxies, now) = (self.proxies.clone(), clock.clone());
-        let awaited: controller::Awaited =
+        let awaited: quorate_controller::Awaited =
             Arc::new(move |of, waited| proxies.awaited(now.now(), of, waited));
-        let service = controller::Service::new(raft.clone(), memory.clone(), clock.clone())
-            .with_forwarding(crate::session::grpc::GrpcTransport::new(
+        let service = quorate_controller::Service::new(raft.clone(), memory.clone(), clock.clone())
+            .with_forwarding(crate::rpc::agent_client::GrpcTransport::new(
                 self.identity.clone(),
                 dial_options(),
             ))
             .with_proxies(awaited, self.proxies.news())
             .asked_at(own.map(|c| c.address.to_string()));
         fronts.agents.set(Some(service));
-        let options = controller::Options::new(config.node.name.to_string());
+        let options = quorate_controller::Options::new(config.node.name.to_string());
         let changing =
-            controller::change_nodes::<BootRuntime, _>(raft.clone(), memory.clone(), clock.clone());
+            quorate_controller::change_nodes(raft.clone(), memory.clone(), clock.clone());
         tasks.push(tokio::spawn(changing));
-        let planning = controller::run::<BootRuntime, _>(options, raft.clone(), memory, clock);
+        let planning = quorate_controller::run(options, raft.clone(), memory, clock);
         tasks.push(tokio::spawn(planning));
         tasks.push(tokio::spawn(self.keeper.clone().follow_group(raft.clone())));
         Ok(raft)
@@ -345,7 +348,7 @@ async fn open_store(dir: &Path) -> Result<Arc<KvRocks>, Error> {
         }
         Ok(Arc::new(KvRocks::open(&own)?))
     });
-    opened.await.unwrap_or(Err(Error::Core(raft::FatalReason::Panicked)))
+    opened.await.unwrap_or(Err(Error::Core(quorate_raft::FatalReason::Panicked)))
 }
 
 /// Closes a store that has failed, once nobody else holds it. Opened a second time while it is

@@ -4,17 +4,17 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_domain::access::{AccessAct, AccessCommand, Encryption};
+use quorate_domain::level::Level;
+use quorate_domain::view::View;
+use quorate_host::clock::{BootClock, Clock as _};
+use quorate_host::watch::Receiver;
+use quorate_net::Protection;
+use quorate_raft::Proposal;
 use tracing::{info, warn};
 
-use super::Raft;
-use super::view::Taken;
-use crate::clock::{BootClock, Clock as _};
-use crate::domain::access::{AccessAct, AccessCommand, Encryption};
-use crate::domain::level::Level;
-use crate::net::Protection;
-use crate::raft::Proposal;
-use crate::view::View;
-use crate::watch::Receiver;
+use crate::Raft;
+use crate::view::Taken;
 
 /// Whoever was spoken with in clear text within this time may need it.
 pub(super) const PLAIN_WITHIN: Duration = Duration::from_secs(600);

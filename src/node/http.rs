@@ -7,25 +7,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
+use quorate_api::Proxies;
+use quorate_config::Config;
+use quorate_domain::alarm::{Alarm, AlarmCode};
+use quorate_domain::backup::Coverage;
+use quorate_domain::observation::Condition;
+use quorate_domain::state::ClusterState;
+use quorate_domain::view::{AgentView, ClusterView, View};
+use quorate_host::clock::{BootClock, Clock as _};
+use quorate_host::service_manager::{Kept, ServiceManager};
 use quorate_http::page::Page;
 use quorate_http::{Caller, Cluster, Led, Other, Peer, Port, Raft, Sight, Tally};
+use quorate_net::{Identity, Listener, Way};
+use quorate_pb::v1;
+use quorate_types::{BootTime, ClusterName, WallMillis};
 use tracing::{error, info, warn};
 
-use super::alarms::NodeAlarms;
-use super::isolation::{self, Primaries};
-use super::page::Pages;
-use crate::api::Proxies;
-use crate::clock::{BootClock, Clock as _};
-use crate::config::Config;
-use crate::domain::alarm::{Alarm, AlarmCode};
-use crate::domain::backup::Coverage;
-use crate::domain::observation::Condition;
-use crate::domain::state::ClusterState;
-use crate::domain::types::{BootTime, ClusterName, WallMillis};
-use crate::net::{self, Identity, Listener, Way};
-use crate::pb::v1;
-use crate::service_manager::{Kept, ServiceManager};
-use crate::view::{AgentView, ClusterView, View};
+use crate::alarms::NodeAlarms;
+use crate::isolation::{self, Primaries};
+use crate::page::Pages;
 
 /// Pause before a port that could not be had is tried again.
 const BIND_AGAIN: Duration = Duration::from_secs(5);
@@ -55,7 +55,7 @@ impl Door {
 /// What is seen, what the page does, and what proxies tell.
 type Seeing = (
     Arc<BootClock>,
-    crate::watch::Receiver<Arc<View>>,
+    quorate_host::watch::Receiver<Arc<View>>,
     Pages,
     Arc<Proxies>,
     tokio::sync::watch::Receiver<Primaries>,
@@ -115,11 +115,11 @@ fn doors(config: &Config) -> Vec<Door> {
     };
     let mut out = Vec::new();
     if let Some(listen) = http.listen {
-        let key = |m: &crate::config::Member| (m.cluster.clone(), m.name.clone());
+        let key = |m: &quorate_config::Member| (m.cluster.clone(), m.name.clone());
         let (member, elsewhere) = match config.members.as_slice() {
             [only] => (Some(key(only)), Vec::new()),
             several => {
-                let place = |m: &crate::config::Member| match m.http_listen {
+                let place = |m: &quorate_config::Member| match m.http_listen {
                     Some(listen) => format!("{}/{} at {listen}", m.cluster, m.name),
                     None => format!("{}/{}, whose [[member]] lacks http_listen", m.cluster, m.name),
                 };
@@ -173,7 +173,7 @@ async fn serve(
         isolation::hide_leases(&mut sight.members, &primaries.borrow());
         quorate_http::answer(asked, &port, &sight, &tally)
     };
-    let connections = net::http_connections(listener, identity).map_ok(|(peer, stream)| {
+    let connections = quorate_net::http_connections(listener, identity).map_ok(|(peer, stream)| {
         let encrypted = matches!(peer.way, Way::Encrypted { .. });
         (Caller { address: peer.address, encrypted }, stream)
     });
@@ -184,7 +184,7 @@ async fn bind(door: &Door, alarms: &NodeAlarms) -> Listener {
     let address = door.listen.to_string();
     let mut told = false;
     loop {
-        match net::bind(&address).await {
+        match quorate_net::bind(&address).await {
             Ok(listener) => return listener,
             Err(error) => {
                 if !std::mem::replace(&mut told, true) {
@@ -273,7 +273,7 @@ fn clusters(agent: &AgentView, now: BootTime) -> BTreeMap<ClusterName, Cluster> 
 
 fn raft(view: &View) -> Raft {
     let leadership = &view.leadership;
-    let voter = |c: &crate::view::Controller| Peer {
+    let voter = |c: &quorate_domain::view::Controller| Peer {
         name: c.name.clone(),
         answers: view.reachable.contains(&c.id),
         contact: c.last_contact,
@@ -307,8 +307,9 @@ fn led(seen: &ClusterView) -> Led {
 
 #[cfg(test)]
 mod tests {
+    use quorate_config::Config;
+
     use super::*;
-    use crate::config::Config;
 
     #[test]
     fn each_member_of_several_has_a_port_of_its_own() {

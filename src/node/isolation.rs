@@ -11,24 +11,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{join_all, select_ok};
+use quorate_agent::Snapshot;
+use quorate_config::{Config, Role};
+use quorate_domain::candidate::may_be_early;
+use quorate_domain::lease::{HolderLease, Timing};
+use quorate_domain::lookout::ANSWER_MAX;
+use quorate_domain::observation::Condition;
+use quorate_domain::own::Own;
+use quorate_host::clock::boot_now;
+use quorate_proxy::daemon::isolation::{Contact, Report, SOCKET};
+use quorate_types::{BootTime, ClusterName, Epoch};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-use super::view::Shown;
-use crate::agent::Snapshot;
-use crate::clock::boot_now;
-use crate::config::{Config, Role};
-use crate::domain::candidate::may_be_early;
-use crate::domain::lease::{HolderLease, Timing};
-use crate::domain::lookout::ANSWER_MAX;
-use crate::domain::observation::Condition;
-use crate::domain::own::Own;
-use crate::domain::types::{BootTime, ClusterName, Epoch};
-use crate::net;
-use crate::routing::isolation::{Contact, Report, SOCKET};
+use crate::view::Shown;
 
 /// A renewal is overdue this long after it was to be sent. A second probe follows the first after the same time, in
 /// case a packet is lost.
@@ -181,7 +180,7 @@ async fn is_reachable(address: &str) -> bool {
     let probe = |delay| {
         Box::pin(async move {
             sleep(delay).await;
-            match net::knock(address, ANSWER_MAX).await.map_err(|error| error.kind()) {
+            match quorate_net::knock(address, ANSWER_MAX).await.map_err(|error| error.kind()) {
                 Err(
                     ErrorKind::TimedOut | ErrorKind::NetworkUnreachable | ErrorKind::NetworkDown,
                 ) => Err(()),

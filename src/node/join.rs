@@ -1,21 +1,20 @@
 //! `hanode join`: makes a working configuration of a join file.
 
-use std::fs;
-use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fs, io};
 
-use super::dial_options;
-use crate::client;
-use crate::clock::{BootClock, Clock as _};
-use crate::config::{self, Config, JoinFile, JoinPlaces, Secret};
-use crate::net::{self, Identity};
-use crate::pb::v1;
-use crate::session::wire::{PollRequest, TransportError};
-use crate::session::{self, Failure};
-use crate::small_file;
+use quorate_agent_rpc::Failure;
+use quorate_agent_rpc::wire::{PollRequest, TransportError};
+use quorate_config::{Config, JoinFile, JoinPlaces, Secret};
+use quorate_host::clock::{BootClock, Clock as _};
+use quorate_host::small_file;
+use quorate_net::Identity;
+use quorate_pb::v1;
+
+use crate::dial_options;
 
 /// How long is tried to reach a controller.
 const GREET_MAX: Duration = Duration::from_secs(15);
@@ -27,7 +26,7 @@ const GREET_PAUSE: Duration = Duration::from_millis(200);
 pub enum Error {
     /// The join file.
     #[error(transparent)]
-    Join(#[from] config::JoinError),
+    Join(#[from] quorate_config::JoinError),
     /// It is too late.
     #[error(
         "the join file of node {name} has expired, and the control plane has given the node up: ask \
@@ -39,7 +38,7 @@ pub enum Error {
     },
     /// What would be written makes no valid configuration.
     #[error("what would be written is no valid configuration; nothing was written: {0}")]
-    Config(#[from] config::Error),
+    Config(#[from] quorate_config::Error),
     /// Another configuration or secret is there.
     #[error("{path} is there already, with another content: {mend}")]
     There {
@@ -81,10 +80,10 @@ pub enum Error {
     Unreachable(String),
     /// The controllers do not give the secret.
     #[error("the secret of the control plane was not had: {0}. Nothing was written")]
-    Asked(client::Error),
+    Asked(quorate_client::Error),
     /// The name or the secret cannot be sent.
     #[error(transparent)]
-    Net(#[from] net::Error),
+    Net(#[from] quorate_net::Error),
 }
 
 /// Checks everything, gets the secret with the token of the file, asks the controllers whether they know
@@ -144,7 +143,8 @@ pub async fn join(file: &Path, places: &JoinPlaces) -> Result<Config, Error> {
 /// Gets the secret with the token of the file.
 async fn ask(join: &JoinFile) -> Result<String, Error> {
     let addresses: Vec<String> = join.controller.iter().map(|c| c.address.clone()).collect();
-    let holder = client::Holder::without_key(join.authority.as_deref().unwrap_or_default())?;
+    let holder =
+        quorate_client::Holder::without_key(join.authority.as_deref().unwrap_or_default())?;
     let mut claim = [0; 16];
     getrandom::fill(&mut claim).map_err(|e| Error::Unreachable(e.to_string()))?;
     let request = v1::JoinNodeRequest {
@@ -152,9 +152,10 @@ async fn ask(join: &JoinFile) -> Result<String, Error> {
         token: join.token.clone().unwrap_or_default(),
         claim: claim.iter().map(|b| format!("{b:02x}")).collect(),
     };
-    let client = client::Client::new(&addresses, GREET_MAX).map_err(Error::Asked)?;
+    let client = quorate_client::Client::new(&addresses, GREET_MAX).map_err(Error::Asked)?;
     // It may be asked again: only the first who used the token is answered.
-    let call = |mut c: client::Connection, request| async move { c.join_node(request).await };
+    let call =
+        |mut c: quorate_client::Connection, request| async move { c.join_node(request).await };
     let answer = client.holding(Some(holder)).ask(true, &request, call).await;
     answer.map(|answer| answer.secret).map_err(Error::Asked)
 }
@@ -173,19 +174,19 @@ fn write(path: &Path, text: &str, mode: u32) -> Result<(), Error> {
 /// Asks until one of the controllers has answered as one of this control plane.
 async fn greet(join: &JoinFile, secret: &str) -> Result<(), Error> {
     let identity = match Secret::new(secret) {
-        Some(secret) => super::identity(&join.control_plane, &join.node.name, &secret)?,
+        Some(secret) => crate::identity(&join.control_plane, &join.node.name, &secret)?,
         // It is none, and refused as such.
         None => Identity::new(&join.control_plane, "")?,
     };
-    let transport = session::grpc::GrpcTransport::new(identity, dial_options());
+    let transport = crate::rpc::agent_client::GrpcTransport::new(identity, dial_options());
     let addresses = join.controller.iter().map(|c| c.address.clone()).collect();
-    let client = session::Client::new(Arc::new(transport), addresses);
+    let client = quorate_agent_rpc::Client::new(Arc::new(transport), addresses);
     let request = PollRequest {
         clusters: Vec::new(),
         known_index: 0,
         known_access: 0,
         wait_ms: 0,
-        generation: crate::domain::generation::Generation::FIRST,
+        generation: quorate_domain::generation::Generation::FIRST,
     };
     let end = tokio::time::Instant::now() + GREET_MAX;
     loop {

@@ -3,11 +3,10 @@
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use quorate_config::{Config, Learned, read_learned, write_learned};
 use tracing::{info, warn};
 
-use super::Raft;
-use crate::config::{Config, Learned, read_learned, write_learned};
-use crate::session;
+use crate::Raft;
 
 /// The keeper of one node. Clones keep the same file.
 #[derive(Clone)]
@@ -20,7 +19,7 @@ pub(super) struct Keeper {
 /// What is kept from before; nothing where it cannot be read, which is said.
 pub(super) fn known(config: &Config) -> Vec<Learned> {
     read_learned(&config.node.data_dir).unwrap_or_else(|error| {
-        warn!(%error, file = crate::config::LEARNED_FILE, "what was heard of the controllers is lost");
+        warn!(%error, file = quorate_config::LEARNED_FILE, "what was heard of the controllers is lost");
         Vec::new()
     })
 }
@@ -55,7 +54,7 @@ impl Keeper {
     /// Keeps what the leader tells the agent of this node.
     pub(super) async fn follow_agent(
         self,
-        mut told: crate::watch::Receiver<Vec<session::wire::Controller>>,
+        mut told: quorate_host::watch::Receiver<Vec<quorate_agent_rpc::wire::Controller>>,
     ) {
         loop {
             let controllers = told.get().into_iter();

@@ -44,9 +44,12 @@ mod looks;
 mod machine;
 pub mod page;
 mod proxy;
+pub mod rpc;
 mod secret;
 mod server;
 mod source;
+pub mod stop;
+pub mod telemetry;
 #[cfg(feature = "otel")]
 mod traces;
 mod view;
@@ -57,32 +60,27 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_agent::Member;
+use quorate_config::{Config, Role};
+use quorate_domain::alarm::Alarm;
+use quorate_driver::{Keyring, PgDatabase, Settings};
+use quorate_host::clock::{BootClock, Clock as _};
+use quorate_host::resolver;
+use quorate_host::runtime::BootRuntime;
+use quorate_host::service_manager::{Kept, ServiceManager};
+use quorate_net::{DialOptions, Identity};
+use quorate_raft::Handle;
+use quorate_store::rescue;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 use tracing::{error, info, warn};
 
-use crate::agent::database::{Keyring, PgDatabase, Settings};
-use crate::agent::{self, Member};
-use crate::api;
-use crate::clock::{BootClock, Clock as _};
-use crate::config::{self, Config, Role};
-use crate::domain::alarm::Alarm;
-use crate::guard;
-use crate::net::{self, DialOptions, Identity};
-use crate::raft::{self, Handle};
-use crate::rescue;
-use crate::resolver;
-use crate::runtime::BootRuntime;
-use crate::service_manager::{Kept, ServiceManager};
-use crate::session;
 use crate::telemetry::{Journal, JournalFile};
-
 use alarms::NodeAlarms;
 use logs::Logs;
 use looks::Looks;
 use machine::Machine;
-use secret::Secrets;
-pub use secret::{current as current_secrets, known as known_secrets};
+use quorate_config::Secrets;
 use server::Fronts;
 use source::NodeSource;
 
@@ -111,7 +109,7 @@ pub enum Error {
         /// The configuration file.
         file: String,
         /// All that is wrong.
-        problems: Vec<config::Problem>,
+        problems: Vec<quorate_config::Problem>,
     },
     /// The shared secret cannot be used.
     #[error("{file}: {problem}")]
@@ -119,7 +117,7 @@ pub enum Error {
         /// The configuration file.
         file: String,
         /// What is wrong.
-        problem: config::Problem,
+        problem: quorate_config::Problem,
     },
     /// A directory or a file of the node cannot be used.
     #[error("{path}: {source}")]
@@ -134,20 +132,20 @@ pub enum Error {
     Locked(#[from] rescue::LockError),
     /// The port or a client.
     #[error(transparent)]
-    Net(#[from] net::Error),
+    Net(#[from] quorate_net::Error),
     /// The Raft store or the group.
     #[error(transparent)]
-    Raft(#[from] raft::StartError),
+    Raft(#[from] quorate_raft::StartError),
     /// The store cannot be opened.
     #[error(transparent)]
-    Store(#[from] raft::kv::Error),
+    Store(#[from] quorate_raft::kv::Error),
     /// A member's settings.
     #[error("{member}: {source}")]
     Member {
         /// Whose.
         member: String,
         /// What is wrong.
-        source: agent::database::SettingsError,
+        source: quorate_driver::SettingsError,
     },
     /// A member's database cannot be taken on.
     #[error("{member}: {source}")]
@@ -155,11 +153,11 @@ pub enum Error {
         /// Whose.
         member: String,
         /// What is wrong.
-        source: agent::driver::Error,
+        source: quorate_agent::driver::Error,
     },
     /// The API could not be assembled.
     #[error(transparent)]
-    Api(#[from] api::ReflectionError),
+    Api(#[from] quorate_api::ReflectionError),
     /// The node was removed from the control plane.
     #[error(
         "node {name} (id {id}) was removed from the control plane, and never comes back under this \
@@ -173,13 +171,13 @@ pub enum Error {
     },
     /// The Raft core ended.
     #[error("{0}; the daemon ends, and is to be restarted")]
-    Core(raft::FatalReason),
+    Core(quorate_raft::FatalReason),
     /// A task of the agent ended.
     #[error("the agent ended; the daemon is to be restarted")]
     Agent,
 }
 
-fn list(problems: &[config::Problem]) -> String {
+fn list(problems: &[quorate_config::Problem]) -> String {
     problems.iter().map(|p| format!("\n  {p}")).collect()
 }
 
@@ -191,7 +189,10 @@ impl Error {
         match self {
             Error::Store(_) | Error::Core(_) | Error::Path { .. } => true,
             Error::Raft(error) => {
-                matches!(error, raft::StartError::Store(_) | raft::StartError::Fatal(_))
+                matches!(
+                    error,
+                    quorate_raft::StartError::Store(_) | quorate_raft::StartError::Fatal(_)
+                )
             }
             _ => false,
         }
@@ -200,7 +201,7 @@ impl Error {
     /// Whether the store never takes part again, by the operator's word or since a higher
     /// generation of the control plane exists.
     fn is_for_good(&self) -> bool {
-        use raft::{FatalReason, IdentityError, StartError};
+        use quorate_raft::{FatalReason, IdentityError, StartError};
         matches!(
             self,
             Error::Core(FatalReason::Superseded { .. })
@@ -212,7 +213,7 @@ impl Error {
 
     /// Whether the group goes on without this node, by the operator's word.
     fn is_removal(&self) -> bool {
-        use raft::{FormationError, StartError};
+        use quorate_raft::{FormationError, StartError};
         matches!(
             self,
             Error::Removed { .. }
@@ -226,8 +227,10 @@ impl Error {
     fn is_damage(&self) -> bool {
         matches!(
             self,
-            Error::Store(raft::kv::Error::Corrupt { .. })
-                | Error::Raft(raft::StartError::Store(raft::kv::Error::Corrupt { .. }))
+            Error::Store(quorate_raft::kv::Error::Corrupt { .. })
+                | Error::Raft(quorate_raft::StartError::Store(
+                    quorate_raft::kv::Error::Corrupt { .. }
+                ))
         )
     }
 }
@@ -247,7 +250,7 @@ pub async fn run(config: Config, journal: Journal) -> Result<(), Error> {
     let kept = Kept::from_env();
     let file = config.file.display().to_string();
     // A core dump of this process would hold the secret, passwords and keys.
-    if let Err(error) = fs::write(guard::DUMP_FILTER, "0") {
+    if let Err(error) = fs::write(quorate_guard::DUMP_FILTER, "0") {
         warn!(%error, "a core dump would hold secrets");
     }
     for warning in &config.warnings {
@@ -256,13 +259,13 @@ pub async fn run(config: Config, journal: Journal) -> Result<(), Error> {
     prepare_directories(&config)?;
     // Where the resolver is away, names that were known before still lead somewhere.
     resolver::keep(&config.node.data_dir);
-    let problems = config::check_machine(&config);
+    let problems = quorate_config::check_machine(&config);
     if !problems.is_empty() {
         return Err(Error::Machine { file, problems });
     }
     let secrets =
         Secrets::load(&config).map_err(|problem| Error::Secret { file: file.clone(), problem })?;
-    let identity = secrets.identity(config.node.name.as_str())?;
+    let identity = secret::identity(&secrets, config.node.name.as_str())?;
     // `hanode stop` signals whoever holds the lock. Without a handler, SIGINT would kill the daemon
     // and leave PostgreSQL to be killed instead of shut down.
     let interrupt = signal(SignalKind::interrupt());
@@ -273,12 +276,12 @@ pub async fn run(config: Config, journal: Journal) -> Result<(), Error> {
         .inspect_err(|error| warn!(%error, "hactl logs will not show this run after a restart"));
     let clock = Arc::new(BootClock);
     let (shutdown, shutting_down) = watch::channel(false);
-    let (stop, stopping) = crate::watch::channel(false);
+    let (stop, stopping) = quorate_host::watch::channel(false);
 
     // What is wrong with the machine is said before anything runs.
     let node_id = config.raft.node_id.filter(|_| config.has_role(Role::Controller));
     let listener = match node_id {
-        Some(_) => Some(net::bind(&config.node.listen.to_string()).await?),
+        Some(_) => Some(quorate_net::bind(&config.node.listen.to_string()).await?),
         None => None,
     };
     let (all, ending) = (stopping.clone(), stopping.clone());
@@ -319,7 +322,7 @@ pub async fn run(config: Config, journal: Journal) -> Result<(), Error> {
     tokio::spawn(encryption::obey(view.clone(), protection.clone(), data_dir));
     let part = fronts.part.subscribe();
     tokio::spawn(encryption::require(part, view.clone(), protection, clock.clone()));
-    let secrets = crate::watch::Sender::new(Arc::new(secrets));
+    let secrets = quorate_host::watch::Sender::new(Arc::new(secrets));
     let (part, known) = (fronts.part.subscribe(), secrets.subscribe());
     let agree = secret::agree(part, view.clone(), known.clone(), identity.clone(), clock.clone());
     tokio::spawn(agree);
@@ -330,9 +333,9 @@ pub async fn run(config: Config, journal: Journal) -> Result<(), Error> {
     let secrets_of = (identity.clone(), known);
     let source =
         NodeSource::new(&config, clock.clone(), (shown, part), secrets_of, (logs, machine));
-    let source: Arc<dyn api::Source> = Arc::new(source);
+    let source: Arc<dyn quorate_api::Source> = Arc::new(source);
     let user = nix::unistd::geteuid().as_raw();
-    let within = api::Within::new(source.clone(), shutting_down.clone(), user);
+    let within = quorate_api::Within::new(source.clone(), shutting_down.clone(), user);
     let pages = page::Pages::new(within, view.clone(), config.http.open);
     let proxies = source.proxies();
     let seeing = (clock.clone(), view.clone(), pages, proxies.clone(), primaries);
@@ -350,7 +353,7 @@ pub async fn run(config: Config, journal: Journal) -> Result<(), Error> {
     };
     tokio::spawn(looking_after.run(view.clone()));
     let services = fronts.services(&config, source, promises, shutting_down.clone())?;
-    let socket = config.node.run_dir.join(api::SOCKET);
+    let socket = config.node.run_dir.join(quorate_net::API_SOCKET);
     let ending = shutting_down.clone();
     tokio::spawn(server::serve_machine(services.clone(), socket, identity.clone(), ending));
     tokio::spawn(server::serve(
@@ -415,7 +418,7 @@ pub async fn run(config: Config, journal: Journal) -> Result<(), Error> {
 async fn supervise(
     controller: &mut Option<tokio::task::JoinHandle<Result<(), Error>>>,
     mut agent: Option<tokio::task::JoinHandle<()>>,
-    stop: crate::watch::Sender<bool>,
+    stop: quorate_host::watch::Sender<bool>,
     manager: &ServiceManager,
     signals: std::io::Result<(Signal, Signal)>,
 ) -> Result<(), Error> {
@@ -429,7 +432,7 @@ async fn supervise(
         match controller {
             Some(handle) => match handle.await {
                 Ok(ended) => ended,
-                Err(_) => Err(Error::Core(raft::FatalReason::Panicked)),
+                Err(_) => Err(Error::Core(quorate_raft::FatalReason::Panicked)),
             },
             None => std::future::pending().await,
         }
@@ -489,9 +492,9 @@ fn prepare_directories(config: &Config) -> Result<(), Error> {
 pub fn identity(
     control_plane: &str,
     node: &str,
-    secret: &config::Secret,
-) -> Result<Identity, net::Error> {
-    Secrets::first(control_plane, secret.clone()).identity(node)
+    secret: &quorate_config::Secret,
+) -> Result<Identity, quorate_net::Error> {
+    secret::identity(&Secrets::first(control_plane, secret.clone()), node)
 }
 
 fn dial_options() -> DialOptions {
@@ -508,10 +511,10 @@ async fn ended(mut shutting_down: watch::Receiver<bool>) {
 /// The agent that runs.
 struct Running {
     handle: tokio::task::JoinHandle<()>,
-    promises: session::Promises,
+    promises: quorate_agent_rpc::Promises,
     shown: view::Shown,
     /// What of each member is made of the secret.
-    keyrings: Vec<(config::Member, Keyring)>,
+    keyrings: Vec<(quorate_config::Member, Keyring)>,
 }
 
 async fn start_agent(
@@ -519,7 +522,10 @@ async fn start_agent(
     secrets: &Secrets,
     identity: &Identity,
     clock: Arc<BootClock>,
-    (stopping, node_alarms): (crate::watch::Receiver<bool>, crate::watch::Receiver<Vec<Alarm>>),
+    (stopping, node_alarms): (
+        quorate_host::watch::Receiver<bool>,
+        quorate_host::watch::Receiver<Vec<Alarm>>,
+    ),
     keeper: learned::Keeper,
 ) -> Result<Option<Running>, Error> {
     if !config.has_role(Role::Agent) || config.members.is_empty() {
@@ -549,18 +555,19 @@ async fn start_agent(
         };
         members.push((definition, Arc::new(database)));
     }
-    let transport = session::grpc::GrpcTransport::new(identity.clone(), dial_options());
+    let transport = rpc::agent_client::GrpcTransport::new(identity.clone(), dial_options());
     let addresses = controllers_nearest_first(config, &learned::known(config));
-    let client = session::Client::new(Arc::new(transport), addresses);
+    let client = quorate_agent_rpc::Client::new(Arc::new(transport), addresses);
     tokio::spawn(keeper.follow_agent(client.told()));
-    let options = agent::Options {
+    let options = quorate_agent::Options {
+        checks_readiness: true,
         node: config.node.name.clone(),
         report_every: Duration::from_millis(config.report_ms),
         hung_after: HUNG_AFTER,
         notice: NOTICE,
         node_alarms,
     };
-    let agent = agent::Agent::new(options, members, clock);
+    let agent = quorate_agent::Agent::new(options, members, clock);
     let promises = agent.promises();
     let shown = view::Shown {
         told: agent.agreed(),
@@ -568,13 +575,13 @@ async fn start_agent(
         own: agent.own(),
         observe: agent.observer(),
     };
-    let running = agent::run::<BootRuntime, _, _, _>(agent, client, stopping);
+    let running = quorate_agent::run::<BootRuntime, _, _, _>(agent, client, stopping);
     Ok(Some(Running { handle: tokio::spawn(running), promises, shown, keyrings }))
 }
 
 /// The controller of this node first, where it has one: it knows the leader as soon as anybody.
 /// Those that were heard of come before those that only the file has.
-fn controllers_nearest_first(config: &Config, learned: &[config::Learned]) -> Vec<String> {
+fn controllers_nearest_first(config: &Config, learned: &[quorate_config::Learned]) -> Vec<String> {
     let (own, others): (Vec<_>, Vec<_>) =
         config.controllers.iter().partition(|c| c.name == config.node.name);
     let mut out: Vec<String> = Vec::new();

@@ -3,11 +3,12 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::looks::Looks;
-use crate::api::{LogPart, LogReader, LoggedLine, LogsOf};
-use crate::config::Config;
-use crate::domain::types::{ClusterName, MemberName};
-use crate::postgres::logs;
+use quorate_api::{LogPart, LogReader, LoggedLine, LogsOf};
+use quorate_config::Config;
+use quorate_postgres::logs;
+use quorate_types::{ClusterName, MemberName};
+
+use crate::looks::Looks;
 use crate::telemetry::Journal;
 
 /// How long a disk may take.

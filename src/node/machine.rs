@@ -4,10 +4,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::looks::Looks;
-use crate::api::{Described, FileSystem};
-use crate::config::Config;
-use crate::disk;
+use quorate_api::{Described, FileSystem};
+use quorate_config::Config;
+use quorate_host::disk;
+
+use crate::looks::Looks;
 
 /// How long a file system may take.
 const LOOK_MAX: Duration = Duration::from_secs(1);

@@ -5,20 +5,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use quorate_api::{Within, convert};
+use quorate_domain::access::Role;
+use quorate_domain::view::View;
 use quorate_http::Caller;
 use quorate_http::page::{Act, Acting, Deed, Desk, Refusal};
+use quorate_pb::{details, v1};
+use quorate_types::ClusterName;
 use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status};
-
-use crate::api::Within;
-use crate::convert;
-use crate::domain::access::Role;
-use crate::domain::types::ClusterName;
-use crate::pb::{details, v1};
-use crate::view::View;
 
 /// A state is told after this long even if nothing changed, in milliseconds: the page says when what it
 /// shows is old.
@@ -38,7 +36,7 @@ const HOSTS_MAX: usize = 50;
 #[derive(Clone)]
 pub struct Pages {
     api: Within,
-    view: crate::watch::Receiver<Arc<View>>,
+    view: quorate_host::watch::Receiver<Arc<View>>,
     /// Whether everybody may read though the API is closed.
     open: bool,
     states: watch::Sender<Arc<str>>,
@@ -54,7 +52,7 @@ struct State {
 
 impl Pages {
     /// Pages that show what `api` tells and `view` has. With `open` everybody reads them.
-    pub fn new(api: Within, view: crate::watch::Receiver<Arc<View>>, open: bool) -> Self {
+    pub fn new(api: Within, view: quorate_host::watch::Receiver<Arc<View>>, open: bool) -> Self {
         let (states, watches) = (watch::Sender::default(), Arc::default());
         Self { api, view, open, states, watches }
     }

@@ -4,13 +4,14 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use quorate_config::{Config, Role};
+use quorate_host::small_file;
+use quorate_net::{Identity, Keys};
+use quorate_proxy::daemon;
 use tokio::time::{sleep, timeout};
 use tracing::warn;
 
-use super::child;
-use crate::config::{Config, Role};
-use crate::net::{Identity, Keys};
-use crate::{routing, small_file};
+use crate::child;
 
 /// How often is looked whether the secret that certificates are made of is another one.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
@@ -20,7 +21,7 @@ const LOOK_EVERY: Duration = Duration::from_secs(10);
 pub(super) async fn keep(
     config: &Config,
     identity: Identity,
-    stopping: crate::watch::Receiver<bool>,
+    stopping: quorate_host::watch::Receiver<bool>,
 ) {
     if !config.has_role(Role::Proxy) {
         return;
@@ -54,7 +55,7 @@ impl Certifier {
                 names.push(name);
             }
         }
-        Self { file: config.node.data_dir.join(routing::CERTIFICATE), names, identity }
+        Self { file: config.node.data_dir.join(daemon::CERTIFICATE), names, identity }
     }
 
     async fn run(self) {
@@ -76,7 +77,7 @@ impl Certifier {
     /// Writes certificate and key into one file, so that they always belong together. One that was made for the same
     /// stays.
     fn write_by(&self, keys: &Keys) -> Result<(), String> {
-        let (file, authority) = (self.file.with_file_name(routing::AUTHORITY), keys.authority());
+        let (file, authority) = (self.file.with_file_name(daemon::AUTHORITY), keys.authority());
         if small_file::read(&file).ok().flatten().as_ref() != Some(&authority) {
             small_file::write(&file, &authority, 0o644).map_err(|error| error.to_string())?;
         }

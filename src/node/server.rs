@@ -4,35 +4,34 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_config::{Config, Role};
+use quorate_domain::alarm::{Alarm, AlarmCode};
+use quorate_host::clock::BootClock;
+use quorate_host::runtime::BootRuntime;
+use quorate_net::{Identity, Listener, Place};
 use tokio::sync::watch;
 use tonic::service::Routes;
 use tracing::{error, warn};
 
-use super::Error;
-use super::alarms::NodeAlarms;
-use super::view::Taken;
-use crate::api;
-use crate::clock::BootClock;
-use crate::config::{Config, Role};
-use crate::domain::alarm::{Alarm, AlarmCode};
-use crate::net::{self, Identity, Listener, Place};
-use crate::runtime::BootRuntime;
-use crate::{controller, raft, session};
+use crate::Error;
+use crate::alarms::NodeAlarms;
+use crate::view::Taken;
 
 /// Pause before a port that could not be had is tried again.
 const BIND_AGAIN: Duration = Duration::from_secs(5);
 
 /// Where the controller of the node is while it takes part in the group, and its services.
 pub(super) struct Fronts {
-    pub(super) part: crate::watch::Sender<Taken>,
-    pub(super) peers: Place<raft::Service<BootRuntime>>,
-    pub(super) agents: Place<controller::Service<BootRuntime, BootClock>>,
+    pub(super) part: quorate_host::watch::Sender<Taken>,
+    pub(super) peers: Place<quorate_raft::Service<BootRuntime>>,
+    pub(super) agents:
+        Place<quorate_controller::Service<quorate_raft::Handle<BootRuntime>, BootClock>>,
 }
 
 impl Fronts {
     /// No part is taken, for this reason.
     pub(super) fn new(why: &str) -> Self {
-        let part = crate::watch::Sender::new(Err(why.to_owned()));
+        let part = quorate_host::watch::Sender::new(Err(why.to_owned()));
         Self { part, peers: Place::default(), agents: Place::default() }
     }
 
@@ -46,14 +45,14 @@ impl Fronts {
     pub(super) fn services(
         &self,
         config: &Config,
-        source: Arc<dyn api::Source>,
-        promises: Option<session::Promises>,
+        source: Arc<dyn quorate_api::Source>,
+        promises: Option<quorate_agent_rpc::Promises>,
         ending: watch::Receiver<bool>,
     ) -> Result<Routes, Error> {
-        let services = api::routes(source, ending)?
-            .add_service(controller::grpc::server(self.agents.clone(), promises));
+        let services = quorate_api::routes(source, ending)?
+            .add_service(crate::rpc::agent_server::server(self.agents.clone(), promises));
         Ok(match config.has_role(Role::Controller) {
-            true => services.add_service(raft::grpc::server(self.peers.clone())),
+            true => services.add_service(crate::rpc::raft::server(self.peers.clone())),
             false => services,
         })
     }
@@ -72,14 +71,14 @@ pub(super) async fn serve(
     loop {
         let bound = match listener.take() {
             Some(listener) => Ok(listener),
-            None => net::bind(&address).await,
+            None => quorate_net::bind(&address).await,
         };
         let failed = match bound {
             Err(error) => error.to_string(),
             Ok(listener) => {
                 alarms.set(&[AlarmCode::PortTaken], Vec::new());
-                let over = super::ended(ending.clone());
-                match net::serve(listener, services.clone(), identity.clone(), over).await {
+                let over = crate::ended(ending.clone());
+                match quorate_net::serve(listener, services.clone(), identity.clone(), over).await {
                     Ok(()) => return,
                     Err(error) => error.to_string(),
                 }
@@ -102,14 +101,15 @@ pub(super) async fn serve_machine(
     identity: Identity,
     ending: watch::Receiver<bool>,
 ) {
-    let listener = match net::bind_socket(&path) {
+    let listener = match quorate_net::bind_socket(&path) {
         Ok(listener) => listener,
         Err(error) => {
             warn!(%error, path = %path.display(), "callers on this machine have no socket");
             return;
         }
     };
-    let served = net::serve_socket(listener, services, identity, super::ended(ending)).await;
+    let served =
+        quorate_net::serve_socket(listener, services, identity, crate::ended(ending)).await;
     if let Err(error) = served {
         warn!(%error, path = %path.display(), "callers on this machine have no socket any more");
     }

@@ -5,30 +5,31 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_api::{Described, JoinTerms, LogReader, LogsOf, ProposeError, Proxies, Source};
+use quorate_config::Config;
+use quorate_config::Secrets;
+use quorate_controller::decided;
+use quorate_domain::access::AccessCommand;
+use quorate_domain::level::Level;
+use quorate_domain::nodes::NodesCommand;
+use quorate_domain::view::View;
+use quorate_domain::{Command, Reply};
+use quorate_host::clock::{BootClock, Clock};
+use quorate_host::watch::Receiver;
+use quorate_net::Identity;
+use quorate_raft::{Peer, Proposal};
+use quorate_store::rescue::file;
+use quorate_types::WallMillis;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::client::GrpcService;
 use tonic::codegen::http;
 
-use super::Raft;
-use super::logs::Logs;
-use super::machine::Machine;
-use super::secret::{self, Secrets};
-use super::view::{Taken, leader};
-use crate::api::{self, Described, JoinTerms, LogReader, LogsOf, ProposeError, Proxies, Source};
-use crate::clock::{BootClock, Clock};
-use crate::config::Config;
-use crate::controller::decided;
-use crate::domain::access::AccessCommand;
-use crate::domain::level::Level;
-use crate::domain::nodes::NodesCommand;
-use crate::domain::types::WallMillis;
-use crate::domain::{Command, Reply};
-use crate::net::{self, Identity};
-use crate::raft::{self, Peer, Proposal};
-use crate::rescue::file;
-use crate::view::View;
-use crate::watch::Receiver;
+use crate::Raft;
+use crate::logs::Logs;
+use crate::machine::Machine;
+use crate::secret;
+use crate::view::{Taken, leader};
 
 /// How long a proposal may take.
 const PROPOSE_DEADLINE: Duration = Duration::from_secs(5);
@@ -44,7 +45,7 @@ pub(super) struct NodeSource {
     identity: Identity,
     secrets: Receiver<Arc<Secrets>>,
     /// Connections by which calls are passed on.
-    others: net::Calls<()>,
+    others: quorate_net::Calls<()>,
     logs: Logs,
     machine: Machine,
     proxies: Arc<Proxies>,
@@ -58,7 +59,8 @@ impl NodeSource {
         (identity, secrets): (Identity, Receiver<Arc<Secrets>>),
         (logs, machine): (Logs, Machine),
     ) -> Self {
-        let others = net::Calls::new(identity.clone(), super::dial_options(), Duration::ZERO);
+        let others =
+            quorate_net::Calls::new(identity.clone(), crate::dial_options(), Duration::ZERO);
         let (join_terms, proxies) = (join_terms(config), Arc::default());
         Self { view, part, join_terms, clock, identity, secrets, others, logs, machine, proxies }
     }
@@ -66,7 +68,8 @@ impl NodeSource {
     /// Proposes what a caller of the API asks for, with who he is where all nodes know of that.
     async fn ask(&self, proposal: Proposal) -> Result<Reply, ProposeError> {
         let raft = self.raft()?;
-        let caller = api::caller().filter(|_| raft.applied().get().state.level >= Level::SECOND);
+        let caller =
+            quorate_api::caller().filter(|_| raft.applied().get().state.level >= Level::SECOND);
         let (cluster, change) = proposal.what().map(|(_, of, what)| (of, what)).unwrap_or_default();
         let under_way = |name| decided::under_way(&raft.applied().get().state, name);
         let before = cluster.as_ref().and_then(under_way);
@@ -77,7 +80,8 @@ impl NodeSource {
         self.shown(&raft).await;
         let reply = proposed(outcome)?;
         if matches!(reply, Reply::Applied { .. }) {
-            let by = api::caller().map_or_else(|| "the API".to_owned(), |by| by.to_string());
+            let by =
+                quorate_api::caller().map_or_else(|| "the API".to_owned(), |by| by.to_string());
             let (applied, why) = (raft.applied().get(), format!("asked for by {by}"));
             let state = (&*applied.state, applied.term);
             decided::log(state, (cluster.as_ref(), &change), (before, &reply), &why);
@@ -99,16 +103,16 @@ impl NodeSource {
     }
 }
 
-fn proposed(outcome: Result<Reply, raft::ProposeError>) -> Result<Reply, ProposeError> {
+fn proposed(outcome: Result<Reply, quorate_raft::ProposeError>) -> Result<Reply, ProposeError> {
     match outcome {
         Ok(reply) => Ok(reply),
-        Err(raft::ProposeError::NotLeader { leader: to }) => {
+        Err(quorate_raft::ProposeError::NotLeader { leader: to }) => {
             Err(ProposeError::NotLeader { leader: to.map(leader) })
         }
-        Err(raft::ProposeError::TooLong { .. }) => {
+        Err(quorate_raft::ProposeError::TooLong { .. }) => {
             Err(ProposeError::Unavailable { why: "the command is too long".to_owned() })
         }
-        Err(raft::ProposeError::Unknown | raft::ProposeError::Fatal(_)) => {
+        Err(quorate_raft::ProposeError::Unknown | quorate_raft::ProposeError::Fatal(_)) => {
             Err(ProposeError::Unknown)
         }
     }
@@ -152,7 +156,7 @@ impl Source for NodeSource {
     }
 
     fn plain_nodes(&self) -> Vec<String> {
-        self.identity.protection().plain_within(super::encryption::PLAIN_WITHIN)
+        self.identity.protection().plain_within(crate::encryption::PLAIN_WITHIN)
     }
 
     fn authority(&self) -> String {
@@ -180,13 +184,16 @@ impl Source for NodeSource {
         match answer.await {
             Ok(answer) => answer.map(Body::new),
             Err(error) => {
-                let why = format!("the leader at {address} did not answer: {}", net::cause(&error));
+                let why = format!(
+                    "the leader at {address} did not answer: {}",
+                    quorate_net::cause(&error)
+                );
                 Status::unavailable(why).into_http()
             }
         }
     }
 
-    fn connection(&self, address: &str) -> Result<net::Channel, net::Error> {
+    fn connection(&self, address: &str) -> Result<quorate_net::Channel, quorate_net::Error> {
         self.others.channel(address, ())
     }
 
@@ -205,7 +212,7 @@ impl Source for NodeSource {
                 self.shown(&raft).await;
                 Ok(())
             }
-            Err(raft::BarrierError::NotLeader { leader: to }) => {
+            Err(quorate_raft::BarrierError::NotLeader { leader: to }) => {
                 Err(ProposeError::NotLeader { leader: to.map(leader) })
             }
             Err(error) => Err(ProposeError::Unavailable { why: error.to_string() }),

@@ -10,11 +10,9 @@ use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-
-use crate::clock::boot_now;
-use crate::config::Config;
-use crate::guard;
-use crate::routing;
+use quorate_config::Config;
+use quorate_host::clock::boot_now;
+use quorate_proxy::daemon;
 
 /// How often the daemon is looked at.
 const LOOK: Duration = Duration::from_millis(100);
@@ -50,7 +48,7 @@ pub enum Error {
         /// Whose.
         member: String,
         /// Why.
-        source: guard::ProofError,
+        source: quorate_guard::ProofError,
     },
 }
 
@@ -59,10 +57,10 @@ pub enum Error {
 pub async fn stop(config: &Config, limit: Duration) -> Result<(), Error> {
     interrupt_and_wait(&config.node.data_dir.join("hanode.pid"), limit).await?;
     // A proxy outlives a daemon that was terminated or killed.
-    interrupt_and_wait(&config.node.run_dir.join(routing::PID_FILE), limit).await?;
+    interrupt_and_wait(&config.node.run_dir.join(daemon::PID_FILE), limit).await?;
     for member in &config.members {
         let dir = config.guard_dir(member);
-        guard::prove_empty(&dir, true, limit)
+        quorate_guard::prove_empty(&dir, true, limit)
             .await
             .map_err(|source| Error::Tree { member: member.key(), source })?;
     }

@@ -9,13 +9,12 @@ mod journal_file;
 #[cfg(any(test, feature = "otel"))]
 mod traces;
 
-use tracing_subscriber::EnvFilter;
-
-use crate::config::LogFormat;
 pub use journal::{Journal, Line, Part};
 pub use journal_file::JournalFile;
+use quorate_config::LogFormat;
 #[cfg(feature = "otel")]
 pub use traces::{Collector, trace};
+use tracing_subscriber::EnvFilter;
 
 /// What is logged where `HANODE_LOG` does not say it.
 const FILTER: &str = "info,openraft=error";

@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use quorate_domain::glance::takeovers;
+use quorate_domain::view::View;
+use quorate_host::watch::Receiver;
+use quorate_types::WallMillis;
 use tracing::{info, warn};
 
-use crate::domain::glance::takeovers;
-use crate::domain::types::WallMillis;
 use crate::telemetry::{Collector, trace};
-use crate::view::View;
-use crate::watch::Receiver;
 
 /// Where traces go, as every program of OpenTelemetry is told.
 const ENDPOINT: &str = "OTEL_EXPORTER_OTLP_ENDPOINT";

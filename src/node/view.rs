@@ -4,16 +4,17 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::Raft;
-use crate::clock::Clock;
-use crate::config::Config;
-use crate::controller::Memory;
-use crate::domain::ControlState;
-use crate::domain::types::BootTime;
-use crate::raft::{self, Peer};
-use crate::runtime::{Boxed, first_of};
-use crate::view::{AgentView, Controller, Leadership, Snapshot, View};
-use crate::{agent, watch};
+use quorate_config::Config;
+use quorate_controller::Memory;
+use quorate_domain::ControlState;
+use quorate_domain::view::{AgentView, Controller, Leadership, Snapshot, View};
+use quorate_host::clock::Clock;
+use quorate_host::runtime::{Boxed, first_of};
+use quorate_host::watch;
+use quorate_raft::Peer;
+use quorate_types::BootTime;
+
+use crate::Raft;
 
 /// How old the view gets at most. Agreed state, roles, and what the agent is told are in it at once;
 /// the leader's memory and the contacts between controllers tell of no changes, so they are looked at.
@@ -37,9 +38,9 @@ pub(super) type Taken = Result<Part, String>;
 #[derive(Clone)]
 pub(super) struct Shown {
     pub(super) told: watch::Receiver<Arc<Snapshot>>,
-    pub(super) leads: agent::Leads,
-    pub(super) own: agent::Owned,
-    pub(super) observe: agent::Observe,
+    pub(super) leads: quorate_agent::Leads,
+    pub(super) own: quorate_agent::Owned,
+    pub(super) observe: quorate_agent::Observe,
 }
 
 /// Writes the view of a node.
@@ -209,14 +210,14 @@ fn leadership(raft: &Raft) -> Leadership {
 }
 
 /// The leader, as the view shows it.
-pub(super) fn leader(raft::Leader { id, peer }: raft::Leader) -> Controller {
+pub(super) fn leader(quorate_raft::Leader { id, peer }: quorate_raft::Leader) -> Controller {
     let Peer { name, address } = peer;
     Controller { id, name, address, is_leader: true, ..Controller::default() }
 }
 
 /// Some members of the Raft group, with what this node knows of them.
 fn members(
-    numbers: &raft::Metrics,
+    numbers: &quorate_raft::Metrics,
     members: &BTreeMap<u64, Peer>,
     leader: Option<u64>,
 ) -> Vec<Controller> {
@@ -260,10 +261,11 @@ fn of_clusters(told: &Snapshot, before: &View) -> (u64, Arc<ControlState>) {
 
 #[cfg(test)]
 mod tests {
+    use quorate_domain::state::{ClusterSpec, ClusterState};
+    use quorate_host::clock::BootClock;
+    use quorate_types::ClusterName;
+
     use super::*;
-    use crate::clock::BootClock;
-    use crate::domain::state::{ClusterSpec, ClusterState};
-    use crate::domain::types::ClusterName;
 
     #[test]
     fn a_node_without_a_controller_shows_what_its_agent_was_told() {

@@ -18,7 +18,7 @@ pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descrip
 pub mod text {
     use serde::Serializer;
 
-    use super::v1;
+    use crate::v1;
 
     macro_rules! enum_text {
         ($($(#[$doc:meta])* $name:ident: $type:ident, $prefix:literal;)*) => {
@@ -101,7 +101,7 @@ pub mod text {
 pub mod details {
     use prost::Message;
 
-    use super::v1::ErrorInfo;
+    use crate::v1::ErrorInfo;
 
     /// `google.rpc.Status` of googleapis, which is small enough not to be fetched.
     #[derive(Clone, PartialEq, Message)]

@@ -5,24 +5,24 @@
 //! which a part has not come yet waits for the rest: nobody can use a part of it anyway.
 
 /// The byte and the length.
-pub(crate) const HEAD: usize = 5;
+pub const HEAD: usize = 5;
 /// Longest message that is waited for as a whole, in bytes; of longer ones so much of the beginning.
-pub(crate) const WHOLE_MAX: usize = 8 * 1024;
+pub const WHOLE_MAX: usize = 8 * 1024;
 /// Longest message that PostgreSQL sends or takes, in bytes (`MaxAllocSize`).
 const LENGTH_MAX: usize = 0x3fff_ffff;
 
 /// A message with this content.
-pub(crate) fn message(tag: u8, body: &[u8]) -> Vec<u8> {
+pub fn message(tag: u8, body: &[u8]) -> Vec<u8> {
     let length = (4 + body.len()) as u32;
     [&[tag][..], &length.to_be_bytes(), body].concat()
 }
 
 /// This is no stream of messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Broken;
+pub struct Broken;
 
 /// The tag and the whole length of a message, by its head.
-pub(crate) fn head(bytes: &[u8]) -> Result<Option<(u8, usize)>, Broken> {
+pub fn head(bytes: &[u8]) -> Result<Option<(u8, usize)>, Broken> {
     let Some((tag, length)) =
         bytes.split_first().and_then(|(tag, rest)| Some((*tag, rest.first_chunk::<4>()?)))
     else {
@@ -36,14 +36,14 @@ pub(crate) fn head(bytes: &[u8]) -> Result<Option<(u8, usize)>, Broken> {
 
 /// Where a stream is between its messages.
 #[derive(Debug, Default)]
-pub(crate) struct Frames {
+pub struct Frames {
     /// What is still to come of the message that passes.
     passing: usize,
 }
 
 /// What to do with a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub enum Verdict {
     /// It goes on its way.
     Pass,
     /// It stays, and so does all that follows.
@@ -52,14 +52,14 @@ pub(crate) enum Verdict {
 
 impl Frames {
     /// Whether the next byte begins a message.
-    pub(crate) fn is_between(&self) -> bool {
+    pub fn is_between(&self) -> bool {
         self.passing == 0
     }
 
     /// Shows each message that begins in `bytes` to `see`: its tag, its content as far as it is there, and
     /// whether that is all of it, as it is where `matters` says so and it is not too long. Returns how many of the bytes may
     /// go on; the others are to be there again the next time, before what follows them.
-    pub(crate) fn scan(
+    pub fn scan(
         &mut self,
         bytes: &[u8],
         matters: impl Fn(u8) -> bool,
@@ -83,7 +83,7 @@ impl Frames {
 }
 
 /// Where the first query ends, or the first batch, if all of it is there.
-pub(crate) fn batch(said: &[u8]) -> Option<usize> {
+pub fn batch(said: &[u8]) -> Option<usize> {
     let mut at = 0;
     loop {
         let (tag, length) = head(said.get(at..)?).ok()??;

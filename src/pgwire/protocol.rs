@@ -1,45 +1,46 @@
 //! Message types of the frontend/backend protocol, named as in the PostgreSQL manual ("Message Formats").
 
-#![allow(dead_code, reason = "the tables are complete, whichever types are in use")]
+/// Maximum length of an identifier. PostgreSQL truncates longer ones.
+pub const NAME_BYTES_MAX: usize = 63;
 
 /// Messages that a client sends.
-pub(crate) mod frontend {
-    pub(crate) const BIND: u8 = b'B';
-    pub(crate) const CLOSE: u8 = b'C';
-    pub(crate) const COPY_DATA: u8 = b'd';
-    pub(crate) const COPY_DONE: u8 = b'c';
-    pub(crate) const COPY_FAIL: u8 = b'f';
-    pub(crate) const DESCRIBE: u8 = b'D';
-    pub(crate) const EXECUTE: u8 = b'E';
-    pub(crate) const FLUSH: u8 = b'H';
-    pub(crate) const FUNCTION_CALL: u8 = b'F';
-    pub(crate) const PARSE: u8 = b'P';
-    pub(crate) const PASSWORD: u8 = b'p';
-    pub(crate) const QUERY: u8 = b'Q';
-    pub(crate) const SYNC: u8 = b'S';
-    pub(crate) const TERMINATE: u8 = b'X';
+pub mod frontend {
+    pub const BIND: u8 = b'B';
+    pub const CLOSE: u8 = b'C';
+    pub const COPY_DATA: u8 = b'd';
+    pub const COPY_DONE: u8 = b'c';
+    pub const COPY_FAIL: u8 = b'f';
+    pub const DESCRIBE: u8 = b'D';
+    pub const EXECUTE: u8 = b'E';
+    pub const FLUSH: u8 = b'H';
+    pub const FUNCTION_CALL: u8 = b'F';
+    pub const PARSE: u8 = b'P';
+    pub const PASSWORD: u8 = b'p';
+    pub const QUERY: u8 = b'Q';
+    pub const SYNC: u8 = b'S';
+    pub const TERMINATE: u8 = b'X';
 }
 
 /// Messages that a server sends.
-pub(crate) mod backend {
-    pub(crate) const AUTHENTICATION: u8 = b'R';
-    pub(crate) const BACKEND_KEY_DATA: u8 = b'K';
-    pub(crate) const BIND_COMPLETE: u8 = b'2';
-    pub(crate) const CLOSE_COMPLETE: u8 = b'3';
-    pub(crate) const COMMAND_COMPLETE: u8 = b'C';
-    pub(crate) const COPY_IN_RESPONSE: u8 = b'G';
-    pub(crate) const DATA_ROW: u8 = b'D';
-    pub(crate) const EMPTY_QUERY_RESPONSE: u8 = b'I';
-    pub(crate) const ERROR_RESPONSE: u8 = b'E';
-    pub(crate) const FUNCTION_CALL_RESPONSE: u8 = b'V';
-    pub(crate) const NEGOTIATE_PROTOCOL_VERSION: u8 = b'v';
-    pub(crate) const NO_DATA: u8 = b'n';
-    pub(crate) const NOTICE_RESPONSE: u8 = b'N';
-    pub(crate) const NOTIFICATION_RESPONSE: u8 = b'A';
-    pub(crate) const PARAMETER_DESCRIPTION: u8 = b't';
-    pub(crate) const PARAMETER_STATUS: u8 = b'S';
-    pub(crate) const PARSE_COMPLETE: u8 = b'1';
-    pub(crate) const PORTAL_SUSPENDED: u8 = b's';
-    pub(crate) const READY_FOR_QUERY: u8 = b'Z';
-    pub(crate) const ROW_DESCRIPTION: u8 = b'T';
+pub mod backend {
+    pub const AUTHENTICATION: u8 = b'R';
+    pub const BACKEND_KEY_DATA: u8 = b'K';
+    pub const BIND_COMPLETE: u8 = b'2';
+    pub const CLOSE_COMPLETE: u8 = b'3';
+    pub const COMMAND_COMPLETE: u8 = b'C';
+    pub const COPY_IN_RESPONSE: u8 = b'G';
+    pub const DATA_ROW: u8 = b'D';
+    pub const EMPTY_QUERY_RESPONSE: u8 = b'I';
+    pub const ERROR_RESPONSE: u8 = b'E';
+    pub const FUNCTION_CALL_RESPONSE: u8 = b'V';
+    pub const NEGOTIATE_PROTOCOL_VERSION: u8 = b'v';
+    pub const NO_DATA: u8 = b'n';
+    pub const NOTICE_RESPONSE: u8 = b'N';
+    pub const NOTIFICATION_RESPONSE: u8 = b'A';
+    pub const PARAMETER_DESCRIPTION: u8 = b't';
+    pub const PARAMETER_STATUS: u8 = b'S';
+    pub const PARSE_COMPLETE: u8 = b'1';
+    pub const PORTAL_SUSPENDED: u8 = b's';
+    pub const READY_FOR_QUERY: u8 = b'Z';
+    pub const ROW_DESCRIPTION: u8 = b'T';
 }

@@ -6,13 +6,13 @@ use std::fmt;
 
 /// An error that ends a session.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Refusal {
+pub struct Refusal {
     /// The SQLSTATE.
-    pub(crate) code: &'static str,
+    pub code: &'static str,
     /// What is wrong.
-    pub(crate) message: String,
+    pub message: String,
     /// What the client can do; may be empty.
-    pub(crate) hint: String,
+    pub hint: String,
 }
 
 impl fmt::Display for Refusal {
@@ -27,27 +27,27 @@ impl Refusal {
     }
 
     /// The client does not keep to the protocol.
-    pub(crate) fn protocol(message: impl Into<String>) -> Self {
+    pub fn protocol(message: impl Into<String>) -> Self {
         Self::new("08P01", message, "")
     }
 
     /// A protocol or a kind of connection that is not served here.
-    pub(crate) fn unsupported(message: impl Into<String>, hint: &str) -> Self {
+    pub fn unsupported(message: impl Into<String>, hint: &str) -> Self {
         Self::new("0A000", message, hint)
     }
 
     /// The client did not say who it is.
-    pub(crate) fn nameless() -> Self {
+    pub fn nameless() -> Self {
         Self::new("28000", "no PostgreSQL user name specified in startup packet", "")
     }
 
     /// The client does not know the password.
-    pub(crate) fn password(user: &str) -> Self {
+    pub fn password(user: &str) -> Self {
         Self::new("28P01", format!("password authentication failed for user \"{user}\""), "")
     }
 
     /// The client does not encrypt, which it has to. `can` where it could.
-    pub(crate) fn plain(can: bool) -> Self {
+    pub fn plain(can: bool) -> Self {
         let message = "this proxy takes encrypted connections only";
         let hint = match can {
             true => "Connect with sslmode=require, or with more.",
@@ -57,61 +57,61 @@ impl Refusal {
     }
 
     /// The client could have bound its login to the connection, and was kept from it.
-    pub(crate) fn unbound() -> Self {
+    pub fn unbound() -> Self {
         let message =
             "the client can bind its login to the connection, and was told that this proxy cannot";
         Self::new("28000", message, "Somebody may stand between the two.")
     }
 
     /// A limit of the proxy is reached.
-    pub(crate) fn full(message: String, hint: &str) -> Self {
+    pub fn full(message: String, hint: &str) -> Self {
         Self::new("53300", message, hint)
     }
 
     /// No server can take the session now.
-    pub(crate) fn nobody(message: String) -> Self {
+    pub fn nobody(message: String) -> Self {
         Self::new("57P03", message, "Try again: the cluster heals by itself where it can.")
     }
 
     /// The server of a session is not the right one any more.
-    pub(crate) fn over(message: String) -> Self {
+    pub fn over(message: String) -> Self {
         Self::new("57P01", message, "Connect anew: you are led to the new primary.")
     }
 
     /// The server of a session that reads is no standby any more.
-    pub(crate) fn no_standby(message: String) -> Self {
+    pub fn no_standby(message: String) -> Self {
         Self::new("57P01", message, "Connect anew: you are led to a standby.")
     }
 
     /// The proxy ends.
-    pub(crate) fn ending() -> Self {
+    pub fn ending() -> Self {
         Self::new("57P01", "the proxy is being stopped", "Connect anew.")
     }
 
     /// Nobody can say whether something was committed.
-    pub(crate) fn unknown(message: String) -> Self {
+    pub fn unknown(message: String) -> Self {
         let hint = "Check whether it was committed before you repeat it.";
         Self::new("08007", message, hint)
     }
 
     /// A transaction is lost, and its session goes on.
-    pub(crate) fn lost() -> Self {
+    pub fn lost() -> Self {
         let message = "the primary has changed, and this transaction is lost";
         Self::new("40001", message, "Repeat the transaction.")
     }
 
     /// A query was cancelled while it waited for a server.
-    pub(crate) fn cancelled() -> Self {
+    pub fn cancelled() -> Self {
         Self::new("57014", "canceling statement due to user request", "")
     }
 
     /// As a message of the protocol (PostgreSQL manual, section 55.8).
-    pub(crate) fn encode(&self) -> Vec<u8> {
+    pub fn encode(&self) -> Vec<u8> {
         self.encode_as("FATAL")
     }
 
     /// The same for an error after which the session goes on.
-    pub(crate) fn encode_error(&self) -> Vec<u8> {
+    pub fn encode_error(&self) -> Vec<u8> {
         self.encode_as("ERROR")
     }
 
@@ -136,7 +136,7 @@ impl Refusal {
 }
 
 /// The value of one field of an error message of a server.
-pub(crate) fn field(body: &[u8], wanted: u8) -> Option<&str> {
+pub fn field(body: &[u8], wanted: u8) -> Option<&str> {
     let mut fields = body.split(|b| *b == 0).filter_map(|f| f.split_first());
     fields.find(|(kind, _)| **kind == wanted).and_then(|(_, text)| std::str::from_utf8(text).ok())
 }

@@ -3,11 +3,11 @@
 use std::borrow::Cow;
 
 /// PostgreSQL truncates identifiers to this many bytes (`NAMEDATALEN - 1`).
-pub(crate) const NAME_MAX: usize = 63;
+pub const NAME_MAX: usize = 63;
 
 /// The class of a token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub enum Kind {
     /// A keyword or an unquoted identifier.
     Word,
     /// An identifier in double quotes.
@@ -20,31 +20,31 @@ pub(crate) enum Kind {
 
 /// One token, with its quotes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Token<'a> {
-    pub(crate) kind: Kind,
-    pub(crate) text: &'a [u8],
+pub struct Token<'a> {
+    pub kind: Kind,
+    pub text: &'a [u8],
     /// Byte offset in the statement text.
-    pub(crate) start: usize,
+    pub start: usize,
 }
 
 impl<'a> Token<'a> {
     /// Whether this is the given keyword or symbol.
-    pub(crate) fn is(&self, text: &str) -> bool {
+    pub fn is(&self, text: &str) -> bool {
         self.text.eq_ignore_ascii_case(text.as_bytes())
     }
 
     /// Whether this is one of the given keywords or symbols.
-    pub(crate) fn is_any(&self, texts: &[&str]) -> bool {
+    pub fn is_any(&self, texts: &[&str]) -> bool {
         texts.iter().any(|text| self.is(text))
     }
 
     /// Byte offset after the token.
-    pub(crate) fn end(&self) -> usize {
+    pub fn end(&self) -> usize {
         self.start + self.text.len()
     }
 
     /// The identifier as the server stores it: unquoted or in lower case, and truncated.
-    pub(crate) fn name(&self) -> Option<Cow<'a, [u8]>> {
+    pub fn name(&self) -> Option<Cow<'a, [u8]>> {
         let name = match self.kind {
             Kind::Word if !self.text.iter().any(u8::is_ascii_uppercase) => Cow::Borrowed(self.text),
             Kind::Word => Cow::Owned(self.text.to_ascii_lowercase()),
@@ -59,7 +59,7 @@ impl<'a> Token<'a> {
     }
 
     /// The content of a string constant. Backslash escapes are left as they are.
-    pub(crate) fn string(&self) -> Option<Cow<'a, [u8]>> {
+    pub fn string(&self) -> Option<Cow<'a, [u8]>> {
         match self.text {
             _ if self.kind != Kind::String => None,
             [b'\'', inner @ .., _] | [b'e' | b'E', _, inner @ .., _] => {
@@ -86,7 +86,7 @@ fn undouble(text: &[u8], quote: u8) -> Cow<'_, [u8]> {
 }
 
 /// Whether a string constant is one that PostgreSQL replaces with the current time when it parses the statement.
-pub(crate) fn is_relative_time(string: &[u8]) -> bool {
+pub fn is_relative_time(string: &[u8]) -> bool {
     let mut words = string.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
     let first = words.next().unwrap_or_default();
     ["now", "today", "tomorrow", "yesterday"]
@@ -96,13 +96,13 @@ pub(crate) fn is_relative_time(string: &[u8]) -> bool {
 }
 
 /// Splits a message body at its first zero byte.
-pub(crate) fn split_cstring(bytes: &[u8]) -> (&[u8], &[u8]) {
+pub fn split_cstring(bytes: &[u8]) -> (&[u8], &[u8]) {
     let end = bytes.iter().position(|b| *b == 0).unwrap_or(bytes.len());
     (&bytes[..end], bytes.get(end + 1..).unwrap_or_default())
 }
 
 /// The tokens of a text, produced one at a time.
-pub(crate) struct Lexer<'a> {
+pub struct Lexer<'a> {
     text: &'a [u8],
     at: usize,
     /// Whether backslashes escape in plain strings, as with `standard_conforming_strings = off`.
@@ -110,11 +110,11 @@ pub(crate) struct Lexer<'a> {
     /// An escape string that continues on the next line keeps its escapes.
     in_escape_string: bool,
     /// Whether the text ends inside a quote or a comment.
-    pub(crate) is_unterminated: bool,
+    pub is_unterminated: bool,
 }
 
 impl<'a> Lexer<'a> {
-    pub(crate) fn new(text: &'a [u8], escapes: bool) -> Self {
+    pub fn new(text: &'a [u8], escapes: bool) -> Self {
         Self { text, at: 0, escapes, in_escape_string: false, is_unterminated: false }
     }
 
@@ -158,13 +158,13 @@ impl<'a> Iterator for Lexer<'a> {
 }
 
 /// One lexer for each value of `standard_conforming_strings` that could make a difference.
-pub(crate) fn readings(text: &[u8]) -> impl Iterator<Item = Lexer<'_>> {
+pub fn readings(text: &[u8]) -> impl Iterator<Item = Lexer<'_>> {
     let count = if text.contains(&b'\\') { 2 } else { 1 };
     [false, true].into_iter().take(count).map(|escapes| Lexer::new(text, escapes))
 }
 
 /// The tokens of each reading that leaves no quote or comment open.
-pub(crate) fn valid_readings(text: &[u8]) -> impl Iterator<Item = Vec<Token<'_>>> {
+pub fn valid_readings(text: &[u8]) -> impl Iterator<Item = Vec<Token<'_>>> {
     readings(text).filter_map(|mut lexer| {
         let tokens = lexer.by_ref().collect();
         (!lexer.is_unterminated).then_some(tokens)
@@ -176,7 +176,7 @@ fn begins_word(b: u8) -> bool {
 }
 
 /// Length of the white space and comments at the start of a text; `None` for an unterminated comment.
-pub(crate) fn blank(text: &[u8]) -> Option<usize> {
+pub fn blank(text: &[u8]) -> Option<usize> {
     let (mut at, mut depth) = (0, 0_usize);
     loop {
         (at, depth) = match &text[at..] {

@@ -7,7 +7,7 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::connect::Target;
+use crate::connect::Target;
 
 /// The role of our own sessions: a superuser without a password.
 pub const AGENT: &str = "quorate_agent";
@@ -143,8 +143,8 @@ impl Target {
 
 #[cfg(test)]
 mod tests {
-    use super::super::credentials::{Login, Password};
     use super::*;
+    use crate::credentials::{Login, Password};
 
     fn target(access: Access) -> Target {
         Target {

@@ -4,13 +4,12 @@
 //! Owns the reading of these files. None of them waits for what it describes: a process that hangs
 //! is looked at without hanging. `/proc/PID/cmdline` is not like that, and is never read here.
 
-use std::fs;
-use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::OnceLock;
+use std::{fs, io};
 
-use crate::domain::types::BootTime;
+use quorate_types::BootTime;
 
 /// A process at one time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

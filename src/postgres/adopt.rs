@@ -8,19 +8,17 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::binaries::Binaries;
-use super::controldata::ControlData;
-use super::credentials::Credentials;
-use super::distribution::Machine;
-use super::files;
-use super::hba;
-use super::layout::Layout;
-use super::logins;
-use super::os_user::{self, Command, OsUser};
-use super::{conf, standalone, start, tls};
-use crate::config::{former_reason, owned_reason};
-use crate::domain::libraries;
-use crate::domain::types::{Epoch, Lsn};
+use quorate_config::{former_reason, owned_reason};
+use quorate_domain::libraries;
+use quorate_types::{Epoch, Lsn};
+
+use crate::binaries::Binaries;
+use crate::controldata::ControlData;
+use crate::credentials::Credentials;
+use crate::distribution::Machine;
+use crate::layout::Layout;
+use crate::os_user::{self, Command, OsUser};
+use crate::{conf, files, hba, logins, standalone, start, tls};
 
 mod aside;
 
@@ -269,7 +267,7 @@ pub fn read(pgdata: &Path, places: &Places) -> Result<Found, Error> {
     let hba = hba.unwrap_or_default();
     for line in operator_rules(&hba) {
         let line = line.as_str();
-        match crate::config::hba_problem(line) {
+        match quorate_config::hba_problem(line) {
             None => found.hba.push(line.to_owned()),
             // Not shown: its options can hold a password.
             Some((why, _)) => found.left_out.push(format!("a rule of pg_hba.conf that {why}")),
@@ -278,7 +276,7 @@ pub fn read(pgdata: &Path, places: &Places) -> Result<Found, Error> {
     // A server runs without this one.
     let ident = files::read_if_exists(&places.ident)?.unwrap_or_default();
     for line in lines(&ident).into_iter().filter(|line| !line.starts_with(standalone::IDENT_MAP)) {
-        match crate::config::ident_problem(&line) {
+        match quorate_config::ident_problem(&line) {
             None => found.ident.push(line),
             Some((why, _)) => found.left_out.push(format!("a line of pg_ident.conf that {why}")),
         }
@@ -574,5 +572,4 @@ fn statements(credentials: &Credentials) -> Vec<String> {
 }
 
 #[cfg(test)]
-#[path = "adopt_test.rs"]
 mod tests;

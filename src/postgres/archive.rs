@@ -11,11 +11,12 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use super::files::{self, Error};
-use super::history::{self, History};
-use super::os_user::OsUser;
-use super::wal::Segment;
-use crate::domain::types::{Lsn, Timeline};
+use quorate_types::{Lsn, Timeline};
+
+use crate::files::{self, Error};
+use crate::history::{self, History};
+use crate::os_user::OsUser;
+use crate::wal::Segment;
 
 /// What a file in `archive_status` says of a file in `pg_wal`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

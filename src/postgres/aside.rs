@@ -2,17 +2,16 @@
 //!
 //! Owns that nothing is destroyed silently: a data directory that is replaced is renamed to
 //! `<pgdata>.aside-<UTC time>-<reason>`, and only the bounds given to [`Layout::prune_aside`] remove
-//! it. What of it lies elsewhere is kept, counted and removed with it, see [`super::outlying`].
+//! it. What of it lies elsewhere is kept, counted and removed with it, see [`crate::outlying`].
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use super::files;
-use super::layout::{Error, Layout};
-use super::os_user::OsUser;
-use super::outlying;
-use crate::domain::calendar;
-use crate::domain::types::WallMillis;
+use quorate_types::{WallMillis, calendar};
+
+use crate::layout::{Error, Layout};
+use crate::os_user::OsUser;
+use crate::{files, outlying};
 
 /// Why WAL is kept that the operator's archive has refused.
 pub const REFUSED: &str = "refused_by_archive";

@@ -13,16 +13,15 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use super::binaries::Binaries;
-use super::conf::conninfo;
-use super::controldata::{self, ControlData};
-use super::files;
-use super::layout::{self, Layout};
-use super::logins::CONNECTION_OPTIONS;
-use super::os_user::{self, Command, OsUser};
-use super::own_files;
-pub use super::shown::COPY_NAME as APPLICATION_NAME;
-use crate::domain::types::{Lsn, SystemId, Timeline, WallMillis};
+use crate::binaries::Binaries;
+use crate::conf::conninfo;
+use crate::controldata::{self, ControlData};
+use crate::layout::{self, Layout};
+use crate::logins::CONNECTION_OPTIONS;
+use crate::os_user::{self, Command, OsUser};
+use crate::{files, own_files};
+pub use quorate_types::shown::COPY_NAME as APPLICATION_NAME;
+use quorate_types::{Lsn, SystemId, Timeline, WallMillis};
 
 /// How often the remains of a failed copy are removed until that succeeds, and the pause between.
 const REMOVALS: u32 = 20;
@@ -168,7 +167,7 @@ pub struct Copied {
 }
 
 /// Copies, then replaces `layout.pgdata`. The server there must be stopped, proven. Call
-/// [`super::start::install`] before the copy is started: its settings are the source's. Nothing of
+/// [`crate::start::install`] before the copy is started: its settings are the source's. Nothing of
 /// a copy that failed is left: it may have failed for want of the room that it took.
 pub async fn copy(
     binaries: &Binaries,

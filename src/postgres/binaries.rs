@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tracing::{info, warn};
 
-use super::os_user::{self, Command, OsUser};
+use crate::os_user::{self, Command, OsUser};
 
 /// Oldest major version that works: `primary_conninfo` can be reloaded since 13.
 pub const MAJOR_MIN: u32 = 13;
@@ -234,7 +234,7 @@ fn package(major: Option<u32>) -> String {
 /// Distributions install versions side by side, and only this one starts from it.
 pub fn major_of(pgdata: &Path) -> Option<u32> {
     // PostgreSQL's user controls the path, and could make it a FIFO or a device.
-    let content = super::files::read_if_exists(&pgdata.join("PG_VERSION")).ok()??;
+    let content = crate::files::read_if_exists(&pgdata.join("PG_VERSION")).ok()??;
     str::from_utf8(&content).ok()?.trim().parse().ok()
 }
 

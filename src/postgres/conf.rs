@@ -1,20 +1,20 @@
 //! PostgreSQL's settings: what is ours, what is the operator's, and how both get into files.
 //!
-//! Owns the rendering, pure and total. Files are written by [`super::start::install`]. The order
+//! Owns the rendering, pure and total. Files are written by [`crate::start::install`]. The order
 //! of precedence in PostgreSQL (manual, section 20.1) is: `postgresql.base.conf` (what `initdb`
 //! or the operator wrote), then `quorate.spec.conf` (the operator's settings for the whole
 //! cluster), then `quorate.conf` (ours), then `quorate.floor.conf` (see
-//! [`super::start::raise_to_floor`]), then `postgresql.auto.conf` (ALTER SYSTEM). So ours have to
+//! [`crate::start::raise_to_floor`]), then `postgresql.auto.conf` (ALTER SYSTEM). So ours have to
 //! be taken out of the last one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-use super::tls;
-pub use crate::config::former_value;
-use crate::config::{FORMER, is_setting_name, owned_reason};
-use crate::domain::types::{ClusterName, Epoch, MemberName};
+use crate::tls;
+pub use quorate_config::former_value;
+use quorate_config::{FORMER, is_setting_name, owned_reason};
+use quorate_types::{ClusterName, Epoch, MemberName};
 
 /// First line of every file that we write.
 pub const HEADER: &str = "# Written by quorate. Changes made here are overwritten.\n";
@@ -22,10 +22,10 @@ pub const HEADER: &str = "# Written by quorate. Changes made here are overwritte
 /// File of the settings that the cluster owns.
 pub const OWN_SETTINGS: &str = "quorate.conf";
 
-/// File of a standby's replication identity: see [`super::replication_conf`].
+/// File of a standby's replication identity: see [`crate::replication_conf`].
 pub const REPLICATION_FILE: &str = "quorate.replication.conf";
 
-/// File of the settings that had to be raised for a start ([`super::start::raise_to_floor`]).
+/// File of the settings that had to be raised for a start ([`crate::start::raise_to_floor`]).
 pub const FLOOR_FILE: &str = "quorate.floor.conf";
 
 /// `wal_retrieve_retry_interval` of a sealed server, in milliseconds: how long its startup process
@@ -468,7 +468,7 @@ pub fn render(settings: &Settings) -> Result<String, Error> {
     }
     if settings.telling {
         all.insert("log_destination", "stderr".into());
-        let prefix = super::words::telling_prefix(&settings.cluster, &settings.member);
+        let prefix = crate::words::telling_prefix(&settings.cluster, &settings.member);
         all.insert("log_line_prefix", prefix);
         all.insert("log_min_messages", "warning".into());
     }
@@ -577,7 +577,7 @@ fn primary_conninfo(settings: &Settings) -> String {
     if syncs_slots(settings.major, &settings.operator) {
         // For what copies logical slots; the walreceiver itself takes no notice of it.
         parameters.insert("dbname", "postgres");
-        parameters.entry("options").or_insert(super::logins::CONNECTION_OPTIONS);
+        parameters.entry("options").or_insert(crate::logins::CONNECTION_OPTIONS);
     }
     parameters.extend([
         ("host", hosts.as_str()),
@@ -614,5 +614,4 @@ pub fn strip_owned(auto: &str) -> (String, BTreeSet<String>) {
 }
 
 #[cfg(test)]
-#[path = "conf_test.rs"]
 mod tests;

@@ -2,7 +2,7 @@
 //!
 //! Owns how we connect: through the Unix socket, as a superuser, with settings pinned so that
 //! nothing that an operator sets for databases or roles changes what our statements mean, or keeps
-//! us out. As whom and where to is in [`super::access`]. Every call has a deadline; a connection
+//! us out. As whom and where to is in [`crate::access`]. Every call has a deadline; a connection
 //! that missed one is dropped, since its answer may still come.
 
 use std::collections::{BTreeSet, VecDeque};
@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use quorate_types::Lsn;
 use tokio::task::AbortHandle;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::tls::MakeTlsConnect;
@@ -19,9 +20,8 @@ use tokio_postgres::{
     AsyncMessage, Client, Config, NoTls, SimpleQueryMessage, SimpleQueryRow, Socket,
 };
 
-use super::access::{self, AGENT, Access, Role, Shut, Way};
-use super::credentials::Login;
-use crate::domain::types::Lsn;
+use crate::access::{self, AGENT, Access, Role, Shut, Way};
+use crate::credentials::Login;
 
 /// `application_name` of our own connections.
 pub const APPLICATION_NAME: &str = "quorate";
@@ -415,7 +415,7 @@ mod tests {
     #[tokio::test]
     async fn a_missing_server_is_lost_not_absent() {
         let dir = tempfile::tempdir().unwrap();
-        let password = super::super::credentials::Password::new("x").unwrap();
+        let password = crate::credentials::Password::new("x").unwrap();
         let target = Target {
             socket_dir: dir.path().to_owned(),
             port: 1,

@@ -8,10 +8,11 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
-use super::binaries::Binaries;
-use super::files;
-use super::os_user::{self, Command, OsUser};
-use crate::domain::types::{Lsn, SystemId, Timeline};
+use quorate_types::{Lsn, SystemId, Timeline};
+
+use crate::binaries::Binaries;
+use crate::files;
+use crate::os_user::{self, Command, OsUser};
 
 const DEADLINE: Duration = Duration::from_secs(10);
 
@@ -157,7 +158,7 @@ pub fn parse(text: &str) -> Result<ControlData, Error> {
     }
     let lines = Lines(lines);
     let segment_bytes: u64 = lines.number("Bytes per WAL segment")?;
-    if !super::wal::is_segment_size(segment_bytes) {
+    if !crate::wal::is_segment_size(segment_bytes) {
         return Err(lines.error("Bytes per WAL segment"));
     }
     let mut floor = BTreeMap::new();

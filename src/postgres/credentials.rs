@@ -9,8 +9,8 @@ use std::io::Read;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use super::files;
-use super::os_user::OsUser;
+use crate::files;
+use crate::os_user::OsUser;
 
 /// Longest password that is accepted, in bytes.
 const PASSWORD_BYTES_MAX: usize = 512;

@@ -7,10 +7,11 @@ use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use super::files::{self, Error};
-use super::history::History;
-use super::wal::{FIRST_HEADER_BYTES, Segment, segments};
-use crate::domain::types::Lsn;
+use quorate_types::Lsn;
+
+use crate::files::{self, Error};
+use crate::history::History;
+use crate::wal::{FIRST_HEADER_BYTES, Segment, segments};
 
 /// Bytes that are written at once.
 const ZEROS: usize = 1 << 20;
@@ -81,8 +82,9 @@ fn clear(path: &Path, from: u64, to: u64) -> std::io::Result<()> {
 mod tests {
     use std::collections::BTreeSet;
 
+    use quorate_types::Timeline;
+
     use super::*;
-    use crate::domain::types::Timeline;
 
     const MIB: u64 = 1 << 20;
 

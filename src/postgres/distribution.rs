@@ -13,9 +13,9 @@ mod start_conf;
 pub(super) mod undo;
 mod units;
 
-use super::adopt::Settings;
-use super::files;
-use super::os_user::{self, Command, OsUser};
+use crate::adopt::Settings;
+use crate::files;
+use crate::os_user::{self, Command, OsUser};
 
 /// How long `systemctl mask` may take: it waits for systemd to read all of its units again.
 const MASK: Duration = Duration::from_secs(30);
@@ -411,5 +411,4 @@ fn entries(dir: &Path) -> Result<Vec<String>, files::Error> {
 }
 
 #[cfg(test)]
-#[path = "distribution_test.rs"]
 mod tests;

@@ -9,21 +9,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
-use std::fs;
-use std::io;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+use std::{fs, io};
 
 use tracing::debug;
 
-use super::binaries::Binaries;
-use super::layout::Layout;
-use super::os_user::{self, Command, OsUser, Output};
-use super::start::Error;
-use super::{conf, files, libraries, tls};
+use crate::binaries::Binaries;
+use crate::layout::Layout;
+use crate::os_user::{self, Command, OsUser, Output};
+use crate::start::Error;
+use crate::{conf, files, libraries, tls};
 
 /// How long reading a configuration may take.
 const READ: Duration = Duration::from_secs(10);

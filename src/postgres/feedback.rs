@@ -10,13 +10,13 @@
 use std::time::Duration;
 
 use postgres_protocol::authentication::sasl::{ChannelBinding, SCRAM_SHA_256, ScramSha256};
+use quorate_types::Lsn;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
-use super::connect::{Error, Target, literal};
-use super::credentials::Login;
-use super::sql::Session;
-use crate::domain::types::Lsn;
+use crate::connect::{Error, Target, literal};
+use crate::credentials::Login;
+use crate::sql::Session;
 
 /// `application_name` of the connection. No member can have it as its name.
 const APPLICATION_NAME: &str = "quorate release";

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use nix::fcntl::{AT_FDCWD, AtFlags};
 use nix::unistd::AccessFlags;
 
-use super::os_user::OsUser;
+use crate::os_user::OsUser;
 
 /// A file operation that failed: what was tried, where, and why.
 #[derive(Debug, thiserror::Error)]
@@ -76,10 +76,10 @@ pub fn is_full(error: &io::Error) -> bool {
 
 /// Replaces `path` by a file with this content, mode and owner: temporary file, fsync, rename,
 /// fsync of the directory. A reader sees the old content or the new one, also after a crash. Where
-/// the disk is full, the reserve of the directory is spent, see [`super::reserve`].
+/// the disk is full, the reserve of the directory is spent, see [`crate::reserve`].
 pub fn write_atomic(path: &Path, content: &[u8], mode: u32, user: &OsUser) -> Result<(), Error> {
     match replace(path, content, mode, user) {
-        Err(e) if is_full(&e.source) && super::reserve::spend(parent(path)) => {
+        Err(e) if is_full(&e.source) && crate::reserve::spend(parent(path)) => {
             replace(path, content, mode, user)
         }
         done => done,

@@ -12,12 +12,12 @@ use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use quorate_types::Timeline;
 use tracing::info;
 
-use super::files::{self, Error};
-use super::history;
-use super::wal::{self, PAGE_BYTES, Segment};
-use crate::domain::types::Timeline;
+use crate::files::{self, Error};
+use crate::history;
+use crate::wal::{self, PAGE_BYTES, Segment};
 
 type Page = [u8; PAGE_BYTES as usize];
 

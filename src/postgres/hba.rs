@@ -4,9 +4,10 @@
 //! matches decides, so ours come first. The file never changes with the role of a member: libpq
 //! gives up at the first host that refuses it here.
 
-use super::access::{AGENT, MAP};
-use super::conf::HEADER;
-use crate::config::hba;
+use quorate_domain::specification::access as hba;
+
+use crate::access::{AGENT, MAP};
+use crate::conf::HEADER;
 
 /// Why a rule is refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -15,13 +15,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use quorate_domain::lineage::{self, Lineage};
+use quorate_types::{Lsn, Timeline};
 use serde::{Deserialize, Serialize};
 
-use super::files;
-use super::os_user::OsUser;
-use super::wal::Segment;
-use crate::domain::lineage::{self, Lineage};
-use crate::domain::types::{Lsn, Timeline};
+use crate::files;
+use crate::os_user::OsUser;
+use crate::wal::Segment;
 
 /// How we know a placeholder again.
 const PLACEHOLDER_REASON: &str = "placeholder: this timeline was never written";
@@ -357,7 +357,7 @@ pub fn astray(
 /// A placeholder would stop the start. A true history would falsify the next one: the server would
 /// name as its parent a timeline of which it never had a byte, perhaps one that it has diverged
 /// from. Placeholders are removed, true histories renamed to `*.unused`; a server that follows
-/// fetches them again. `own` is [`super::controldata::ControlData::newest_timeline`]. Returns the
+/// fetches them again. `own` is [`crate::controldata::ControlData::newest_timeline`]. Returns the
 /// numbers.
 pub fn remove_unwritten(
     wal_dir: &Path,

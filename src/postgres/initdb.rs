@@ -8,15 +8,15 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::binaries::Binaries;
-use super::conf::Settings;
-use super::controldata::{self, ControlData, DataDirectory};
-use super::credentials::Credentials;
-use super::files;
-use super::layout::{self, Layout};
-use super::logins;
-use super::os_user::{self, Command, OsUser};
-use crate::domain::types::WallMillis;
+use quorate_types::WallMillis;
+
+use crate::binaries::Binaries;
+use crate::conf::Settings;
+use crate::controldata::{self, ControlData, DataDirectory};
+use crate::credentials::Credentials;
+use crate::layout::{self, Layout};
+use crate::os_user::{self, Command, OsUser};
+use crate::{files, logins};
 
 const INITDB_DEADLINE: Duration = Duration::from_secs(300);
 const SINGLE_DEADLINE: Duration = Duration::from_secs(60);
@@ -80,7 +80,7 @@ impl Default for Options {
 }
 
 /// Makes a data directory at `layout.pgdata`, with page checksums, the superuser and our users. The server
-/// has not been started; its timeline is 1. Call [`super::start::install`] before it is, with the
+/// has not been started; its timeline is 1. Call [`crate::start::install`] before it is, with the
 /// same `settings`: those that a standby must not have lower are put into the new directory.
 pub async fn create(
     binaries: &Binaries,

@@ -9,8 +9,8 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use super::connect::Error;
-use super::sql::Session;
+use crate::connect::Error;
+use crate::sql::Session;
 
 /// The library that every new WAL receiver loads.
 pub const WAL_RECEIVER_LIBRARY: &str = "libpqwalreceiver.so";

@@ -1,7 +1,7 @@
 //! Where the files of one PostgreSQL instance are, and the directories that are kept aside.
 //!
 //! Owns the paths, their modes and owners, and the marker of an unfinished change. A data directory is
-//! replaced by renames beside it, see [`super::aside`], so it has to be on one file system with its
+//! replaced by renames beside it, see [`crate::aside`], so it has to be on one file system with its
 //! neighbours. Therefore a link is followed once, and in a mount point new data gets a directory of
 //! its own, `pgdata`. Data that lies in the mount point itself, as another installation has left it,
 //! stays there until it is replaced.
@@ -12,10 +12,8 @@ use std::path::{Path, PathBuf};
 
 use tracing::debug;
 
-use super::files;
-use super::mark;
-use super::os_user::OsUser;
-use super::volume;
+use crate::os_user::OsUser;
+use crate::{files, mark, volume};
 
 /// The data directory in a mount point, and how the names of its neighbours there begin.
 const WITHIN: &str = "pgdata";
@@ -311,7 +309,7 @@ mod tests {
         std::fs::create_dir(&layout.pgdata).unwrap();
         layout.mark_incomplete("rewind", &user).unwrap();
         if mark::get(&layout.pgdata).unwrap().is_none() {
-            quorate_skip::skip!("the file system has no extended attributes");
+            quorate_testkit::skip!("the file system has no extended attributes");
         }
         let moved = Layout::new(path("moved"), path("run"), path("run"), path("log")).unwrap();
         std::fs::rename(&layout.pgdata, &moved.pgdata).unwrap();

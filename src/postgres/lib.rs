@@ -78,7 +78,6 @@ pub mod restored;
 pub mod rewind;
 pub mod settings_view;
 pub mod shared_memory;
-pub mod shown;
 pub mod sql;
 pub mod standalone;
 pub mod start;
@@ -88,7 +87,3 @@ pub mod volume;
 pub mod wal;
 pub mod wal_tail;
 pub mod words;
-
-use quorate_config as config;
-use quorate_domain as domain;
-use quorate_host::resolver;

@@ -6,8 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use super::binaries::Binaries;
-use crate::domain::libraries::{names, preloads};
+use quorate_domain::libraries::{names, preloads};
+
+use crate::binaries::Binaries;
 
 /// What the server's own directory of libraries has in every version.
 const ALWAYS_THERE: &str = "libpqwalreceiver.so";

@@ -4,13 +4,13 @@
 //! give it back. These roles are ours: nothing else needs them, and no failover succeeds without
 //! them. In a role's name there is nothing that would need more than quotes.
 
-use super::access::{AGENT, DATABASE};
-use super::connect::{Error, Row, literal};
-use super::credentials::{Credentials, Login};
-use super::sql::Session;
+use crate::access::{AGENT, DATABASE};
+use crate::connect::{Error, Row, literal};
+use crate::credentials::{Credentials, Login};
+use crate::sql::Session;
 
 /// What the rewind user executes: what `pg_rewind` needs (PostgreSQL manual, "pg_rewind", Notes),
-/// and what [`super::remote`] asks. Everybody may execute most of it, until that is revoked.
+/// and what [`crate::remote`] asks. Everybody may execute most of it, until that is revoked.
 const FUNCTIONS: [&str; 18] = [
     "pg_ls_dir(text, boolean, boolean)",
     "pg_stat_file(text, boolean)",
@@ -346,8 +346,8 @@ pub fn mend_password(login: &Login) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::super::credentials::Password;
     use super::*;
+    use crate::credentials::Password;
 
     #[test]
     fn one_statement_is_one_line() {

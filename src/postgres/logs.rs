@@ -10,7 +10,7 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
-use crate::domain::calendar::days_since_1970;
+use quorate_types::calendar::days_since_1970;
 
 /// Most bytes of one file that are read at a time.
 const BYTES_MAX: u64 = 8 * 1024 * 1024;
@@ -315,5 +315,4 @@ fn ahead(zone: &str) -> Option<i64> {
 }
 
 #[cfg(test)]
-#[path = "logs_test.rs"]
 mod tests;

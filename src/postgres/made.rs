@@ -11,11 +11,12 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::files::{self, Error};
-use super::layout::Layout;
-use super::os_user::OsUser;
-use super::outlying::{cleared, is_of_wal, of, provide, remove_any, take_back};
-use crate::domain::types::WallMillis;
+use quorate_types::WallMillis;
+
+use crate::files::{self, Error};
+use crate::layout::Layout;
+use crate::os_user::OsUser;
+use crate::outlying::{cleared, is_of_wal, of, provide, remove_any, take_back};
 
 /// How often the directories of a copy that failed are cleared until that succeeds, and the pause
 /// before each time.

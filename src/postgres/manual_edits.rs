@@ -1,15 +1,15 @@
 //! Settings that somebody changed by hand, past the control plane.
 //!
-//! Owns the comparison of the files in a data directory with what [`super::start::install`] would
+//! Owns the comparison of the files in a data directory with what [`crate::start::install`] would
 //! write, and that what somebody wrote into them is not lost when they are written again.
 
 use std::collections::BTreeSet;
 
-use super::layout::Layout;
-use super::os_user::OsUser;
-use super::sql::Session;
-use super::start::{self, Error};
-use super::{conf, connect, files, hba, replication_conf};
+use crate::layout::Layout;
+use crate::os_user::OsUser;
+use crate::sql::Session;
+use crate::start::{self, Error};
+use crate::{conf, connect, files, hba, replication_conf};
 
 /// The file of `ALTER SYSTEM`, which has precedence over all others.
 pub const SYSTEM_FILE: &str = "postgresql.auto.conf";
@@ -122,10 +122,12 @@ pub fn keep(layout: &Layout, user: &OsUser, names: &[&'static str]) -> Result<()
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::domain::types::{ClusterName, Epoch, MemberName};
     use std::collections::BTreeMap;
     use std::fs;
+
+    use quorate_types::{ClusterName, Epoch, MemberName};
+
+    use super::*;
 
     #[test]
     fn every_change_is_seen() {

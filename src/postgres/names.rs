@@ -10,10 +10,11 @@
 use std::fmt;
 use std::sync::{Arc, PoisonError, RwLock};
 
-use super::conf::Standby;
-use super::status::Walsender;
-use crate::config::Secret;
-use crate::domain::types::{ClusterName, MemberName};
+use quorate_config::Secret;
+use quorate_types::{ClusterName, MemberName};
+
+use crate::conf::Standby;
+use crate::status::Walsender;
 
 /// Digits of a mark. PostgreSQL cuts names at 63 bytes, and a member's has 40 at most.
 const MARK_DIGITS: usize = 22;

@@ -10,17 +10,17 @@
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
-use std::fs;
-use std::io;
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::{fs, io};
 
-use super::aside::utc_stamp;
-use super::files::{self, Error};
-use super::os_user::OsUser;
-use super::volume;
-use crate::domain::types::WallMillis;
+use quorate_types::WallMillis;
+
+use crate::aside::utc_stamp;
+use crate::files::{self, Error};
+use crate::os_user::OsUser;
+use crate::volume;
 
 /// How the names of our directories begin, or go on after that of the directory which they replace.
 const MARK: &str = "quorate-";

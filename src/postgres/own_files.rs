@@ -7,10 +7,10 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Component, Path, PathBuf};
 
-use super::files::{self, Error};
-use super::layout::{self, Layout};
-use super::os_user::OsUser;
-use super::outlying;
+use crate::files::{self, Error};
+use crate::layout::{self, Layout};
+use crate::os_user::OsUser;
+use crate::outlying;
 
 /// Settings whose values are files of one machine.
 const NAMED: [&str; 7] = [

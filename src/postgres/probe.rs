@@ -6,9 +6,10 @@
 
 use std::time::Duration;
 
-use super::connect::{Connection, Error, Row, Target};
-use super::sql::Session;
-use crate::domain::types::Lsn;
+use quorate_types::Lsn;
+
+use crate::connect::{Connection, Error, Row, Target};
+use crate::sql::Session;
 
 /// Prefix of the logical message that [`write()`] emits. WAL archiving recognizes the probe by it and by [`MESSAGE`].
 pub const PREFIX: &str = "quorate";

@@ -6,14 +6,14 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use quorate_domain::readiness::Verdict;
 use tokio::net::TcpStream;
 
-use super::basebackup::Source;
-use super::binaries::Binaries;
-use super::connect::{Error, literal};
-use super::os_user::{Command, OsUser};
-use super::sql::Session;
-use crate::domain::readiness::Verdict;
+use crate::basebackup::Source;
+use crate::binaries::Binaries;
+use crate::connect::{Error, literal};
+use crate::os_user::{Command, OsUser};
+use crate::sql::Session;
 
 /// Name of the file that the write check creates. `pg_basebackup` and `pg_rewind` skip this prefix.
 pub const WRITE_CHECK_FILE: &str = "pgsql_tmp.quorate";
@@ -136,7 +136,7 @@ pub struct Library {
 impl Library {
     /// The file that PostgreSQL would load. Waits for the disk.
     pub fn file(&self, libdir: &Path, pgdata: &Path) -> Option<PathBuf> {
-        let find = |name: &str| super::libraries::find(name, &self.search_path, libdir, pgdata);
+        let find = |name: &str| crate::libraries::find(name, &self.search_path, libdir, pgdata);
         // PostgreSQL 18 searches the path for "$libdir/name" as well.
         find(&self.name).or_else(|| find(self.name.strip_prefix("$libdir/")?))
     }

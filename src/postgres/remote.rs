@@ -11,16 +11,17 @@ use tokio_postgres::config::{ChannelBinding, SslMode};
 use tokio_postgres::tls::MakeTlsConnect;
 use tokio_postgres::{Config, NoTls, Socket};
 
-use super::access::DATABASE;
-use super::connect::{APPLICATION_NAME, Connection, Error, Row, Target, literal};
-use super::credentials::Login;
-use super::logins::CONNECTION_OPTIONS;
-pub use super::shown::{Place, Standing, Writes};
-use super::status::{self, SlotEntry};
-use super::tls;
-use super::wal::Segment;
-use crate::domain::types::{Lsn, SystemId, Timeline};
-use crate::resolver;
+use crate::access::DATABASE;
+use crate::connect::{APPLICATION_NAME, Connection, Error, Row, Target, literal};
+use crate::credentials::Login;
+use crate::logins::CONNECTION_OPTIONS;
+use quorate_host::resolver;
+pub use quorate_types::shown::{Place, Standing, Writes};
+use quorate_types::{Lsn, SystemId, Timeline};
+
+use crate::status::{self, SlotEntry};
+use crate::tls;
+use crate::wal::Segment;
 
 /// Where the server is, and as whom to log in.
 #[derive(Debug, Clone)]

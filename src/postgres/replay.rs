@@ -8,8 +8,8 @@
 use std::io;
 use std::time::Duration;
 
-use super::activity::{self, Device, Process};
-use super::status::StandbyStatus;
+use crate::activity::{self, Device, Process};
+use crate::status::StandbyStatus;
 
 /// What is seen of the startup process at one time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -10,11 +10,11 @@
 
 use std::path::PathBuf;
 
-use super::conf::{self, FLOOR_FILE, HEADER, OWN_SETTINGS, REPLICATION_FILE as FILE};
-use super::files;
-use super::layout::Layout;
-use super::os_user::OsUser;
-use super::start::{Error, ServerIs};
+use crate::conf::{self, FLOOR_FILE, HEADER, OWN_SETTINGS, REPLICATION_FILE as FILE};
+use crate::files;
+use crate::layout::Layout;
+use crate::os_user::OsUser;
+use crate::start::{Error, ServerIs};
 
 /// The command line of the last server that started on a data directory.
 const COMMAND_LINE: &str = "postmaster.opts";

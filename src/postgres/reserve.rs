@@ -12,8 +12,8 @@ use std::path::{Path, PathBuf};
 
 use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
 
-use super::files::{self, Error};
-use super::os_user::OsUser;
+use crate::files::{self, Error};
+use crate::os_user::OsUser;
 
 /// Name of the reserve of a directory.
 const RESERVE: &str = "quorate.reserve";

@@ -8,12 +8,12 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 
-use super::files;
-use super::layout::{Error, Layout};
-use super::os_user::OsUser;
-use super::outlying::{self, Outlying};
-use super::own_files;
-use crate::domain::types::WallMillis;
+use quorate_types::WallMillis;
+
+use crate::layout::{Error, Layout};
+use crate::os_user::OsUser;
+use crate::outlying::{self, Outlying};
+use crate::{files, own_files};
 
 /// A file in restored data that is whole. Once that is in its place it has the number of the operation.
 const MARK: &str = "quorate.restored";

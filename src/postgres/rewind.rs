@@ -15,19 +15,17 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use quorate_types::{Lsn, SystemId, Timeline, WallMillis};
 use tokio::sync::watch;
 
-use super::basebackup::Source;
-use super::binaries::Binaries;
-use super::controldata::{self, ControlData};
-use super::files;
-use super::history;
-use super::layout::{self, Layout};
-use super::os_user::{self, Command, OsUser, Output};
-use super::own_files;
-use super::start::{self, Signal};
-use super::wal::Segment;
-use crate::domain::types::{Lsn, SystemId, Timeline, WallMillis};
+use crate::basebackup::Source;
+use crate::binaries::Binaries;
+use crate::controldata::{self, ControlData};
+use crate::layout::{self, Layout};
+use crate::os_user::{self, Command, OsUser, Output};
+use crate::start::{self, Signal};
+use crate::wal::Segment;
+use crate::{files, history, own_files};
 
 /// Why nothing more is done.
 const NOT_ASKED: &str = "it is not asked for any more";

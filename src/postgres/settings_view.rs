@@ -4,9 +4,10 @@
 //! Owns the questions. Functions are asked and not the views over them: the views join catalogs
 //! that a standby can have locked while it replays.
 
-use super::connect::{Error, Row};
-use super::sql::Session;
-use crate::domain::libraries::names;
+use quorate_domain::libraries::names;
+
+use crate::connect::{Error, Row};
+use crate::sql::Session;
 
 /// Most errors that are read.
 const ERRORS_MAX: usize = 50;

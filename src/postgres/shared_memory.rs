@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 
 use tracing::debug;
 
-use super::files;
-use super::os_user::OsUser;
+use crate::files;
+use crate::os_user::OsUser;
 
 const DIR: &str = "/dev/shm";
 /// Line of `postmaster.pid` with key and id of the segment.

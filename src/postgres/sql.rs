@@ -1,12 +1,13 @@
 //! The held session with the server of this machine, and the commands that we give it.
 //!
 //! Owns reconnection and the statements that change something. What is only read is in
-//! [`super::status`].
+//! [`crate::status`].
 
 use std::time::{Duration, Instant};
 
-use super::connect::{Connection, Error, Question, Row, Target, literal};
-use crate::domain::types::{Lsn, Timeline};
+use quorate_types::{Lsn, Timeline};
+
+use crate::connect::{Connection, Error, Question, Row, Target, literal};
 
 /// A condition on rows of `pg_stat_get_activity` that leaves out our own connections. The view
 /// `pg_stat_activity` is not used: it joins catalogs that a standby can have locked.

@@ -13,13 +13,14 @@ use std::fmt::Write as _;
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
-use super::adopt::{conf_files, setting};
-use super::binaries::Binaries;
-use super::conf::{self, FLOOR_FILE, HEADER, OWN_SETTINGS};
-use super::controldata::FLOOR;
-use super::os_user::{self, Command, OsUser};
-use super::{files, hba};
-use crate::config::is_setting_name;
+use quorate_config::is_setting_name;
+
+use crate::adopt::{conf_files, setting};
+use crate::binaries::Binaries;
+use crate::conf::{self, FLOOR_FILE, HEADER, OWN_SETTINGS};
+use crate::controldata::FLOOR;
+use crate::os_user::{self, Command, OsUser};
+use crate::{files, hba};
 
 /// The port in the name of the socket.
 pub const PORT: &str = "5432";
@@ -468,5 +469,4 @@ fn replace_rules(content: &[u8], first: &[String], is_generated: impl Fn(&str) -
 }
 
 #[cfg(test)]
-#[path = "standalone_test.rs"]
 mod tests;

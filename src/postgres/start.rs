@@ -12,14 +12,14 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use quorate_types::{SystemId, Timeline};
 use serde::{Deserialize, Serialize};
 
-use super::binaries::Binaries;
-use super::controldata::{self, ControlData, DataDirectory};
-use super::layout::{self, Layout};
-use super::os_user::{self, Command, OsUser};
-use super::{conf, files, hba, history, replication_conf};
-use crate::domain::types::{SystemId, Timeline};
+use crate::binaries::Binaries;
+use crate::controldata::{self, ControlData, DataDirectory};
+use crate::layout::{self, Layout};
+use crate::os_user::{self, Command, OsUser};
+use crate::{conf, files, hba, history, replication_conf};
 
 const CHECK_DEADLINE: Duration = Duration::from_secs(10);
 
@@ -235,7 +235,7 @@ pub struct Installed {
     /// Whether a file changed, so that a running server must reload.
     pub changed: bool,
     /// Settings of ours that somebody had set with ALTER SYSTEM. They are taken out of the file
-    /// only where the server is stopped, else with [`super::sql::Session::reset_system_setting`].
+    /// only where the server is stopped, else with [`crate::sql::Session::reset_system_setting`].
     pub overridden: BTreeSet<String>,
 }
 
@@ -382,7 +382,7 @@ pub async fn preflight(
     check_port(listen_addresses, port)?;
     let wal = layout.wal_dir();
     let own = control.newest_timeline();
-    super::first_segment::repair(&wal, own, control.segment_bytes)?;
+    crate::first_segment::repair(&wal, own, control.segment_bytes)?;
     let removed = history::remove_unwritten(&wal, own, control.segment_bytes)?;
     Ok((control, removed))
 }

@@ -5,10 +5,11 @@
 
 use std::collections::BTreeMap;
 
-use super::connect::{Error, Question, Row};
-pub use super::shown::{PrimaryStatus, Slot, StandbyStatus, Walsender};
-use super::sql::{Session, one};
-use crate::domain::types::{Lsn, OpenTransaction, Timeline, WallMillis};
+use crate::connect::{Error, Question, Row};
+pub use quorate_types::shown::{PrimaryStatus, Slot, StandbyStatus, Walsender};
+use quorate_types::{Lsn, OpenTransaction, Timeline, WallMillis};
+
+use crate::sql::{Session, one};
 
 /// A slot as a member compares it with that of its primary.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -11,14 +11,14 @@ use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use quorate_proxy::encrypts_with_anybody;
+use quorate_pgwire::tls::encrypts_with_anybody;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_postgres::tls::MakeTlsConnect;
 use tokio_postgres_rustls::MakeRustlsConnect;
 
-use super::binaries::Binaries;
-use super::files;
-use super::os_user::{self, Command, OsUser};
+use crate::binaries::Binaries;
+use crate::files;
+use crate::os_user::{self, Command, OsUser};
 
 /// How long the question may take whether a server can encrypt.
 const ASK: Duration = Duration::from_secs(5);

@@ -3,16 +3,15 @@
 //! Owns the reading of `/proc/self/mountinfo` (proc(5)) and of `/dev/disk/by-uuid`. Changes nothing.
 //! Mounts are told apart by their ids: a bind mount has the device number of what it covers.
 
-use std::fs;
-use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use nix::sys::statvfs::statvfs;
 
-use super::files::{self, Error};
+use crate::files::{self, Error};
 
 /// As many links the kernel follows, too.
 const LINKS_MAX: usize = 40;

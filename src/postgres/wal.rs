@@ -8,8 +8,9 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use super::{files, history};
-use crate::domain::types::{Lsn, Timeline};
+use quorate_types::{Lsn, Timeline};
+
+use crate::{files, history};
 
 /// Bytes of a WAL page. It is a compile-time option of PostgreSQL that no package changes.
 pub(super) const PAGE_BYTES: u64 = 8192;

@@ -12,10 +12,11 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use super::files;
-use super::wal::{self, FIRST_HEADER_BYTES, PAGE_BYTES};
-use crate::domain::flushed::record_end;
-use crate::domain::types::{Lsn, Timeline};
+use quorate_domain::flushed::record_end;
+use quorate_types::{Lsn, Timeline};
+
+use crate::files;
+use crate::wal::{self, FIRST_HEADER_BYTES, PAGE_BYTES};
 
 /// `SizeOfXLogShortPHD`.
 const PAGE_HEADER_BYTES: u64 = 24;
@@ -267,5 +268,4 @@ fn is_intact_record(bytes: &[u8]) -> bool {
 }
 
 #[cfg(test)]
-#[path = "wal_tail_test.rs"]
 mod tests;

@@ -6,7 +6,7 @@
 
 use std::path::Path;
 
-use crate::domain::types::{ClusterName, MemberName};
+use quorate_types::{ClusterName, MemberName};
 
 /// What tells a member's lines from those of other servers, which may log to the same directory.
 pub fn mark(cluster: &ClusterName, member: &MemberName) -> String {
@@ -250,5 +250,4 @@ fn fields(record: &str) -> Vec<String> {
 }
 
 #[cfg(test)]
-#[path = "words_test.rs"]
 mod tests;

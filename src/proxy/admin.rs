@@ -5,13 +5,12 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
+use quorate_pgwire::protocol::NAME_BYTES_MAX;
+
 use crate::account::{Ledger, Who};
 use crate::place::Place;
 use crate::pool::{PoolInfo, ServerState};
 use crate::settings::Consistency;
-
-/// PostgreSQL truncates names to this many bytes (`NAMEDATALEN` - 1).
-pub const NAME_BYTES_MAX: usize = 63;
 
 /// Identifies a client connection among all proxies. It is random, so it is not reused as process IDs are.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -3,22 +3,23 @@
 
 use std::net::IpAddr;
 
+use quorate_pgwire::refusal::Refusal;
 use tokio::io::AsyncReadExt as _;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 use tracing::debug;
 
 use crate::account::count;
-use crate::balancer::{self, Header, Network};
+use crate::balancer::{self, Header};
 use crate::certificate::Certificate;
 use crate::hba::{self, ClientAddress};
 use crate::login::{Failure, log_refusal};
 use crate::neighbours;
 use crate::opening::{Opening, Replication, Start};
-use crate::refusal::Refusal;
 use crate::session::Port;
 use crate::sessions::Connected;
 use crate::settings::Encryption;
+use crate::settings::Network;
 use crate::tunnel::{self, Tunnel};
 use crate::wire::Wire;
 

@@ -2,7 +2,6 @@
 //! documentation of HAProxy defines it).
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::str::FromStr;
 
 /// What the second form begins with.
 const BINARY: &[u8] = b"\r\n\r\n\0\r\nQUIT\n";
@@ -14,40 +13,6 @@ const BINARY_MAX: usize = 4096;
 const TEXT: &[u8] = b"PROXY ";
 /// Longest line of that form.
 const TEXT_MAX: usize = 107;
-
-/// A range of addresses.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Network {
-    /// One of them.
-    pub address: IpAddr,
-    /// How many of its first bits all of them have.
-    pub bits: u8,
-}
-
-impl Network {
-    /// Whether an address is in it.
-    pub fn has(&self, address: IpAddr) -> bool {
-        let (own, other, length) = match (self.address.to_canonical(), address.to_canonical()) {
-            (IpAddr::V4(a), IpAddr::V4(b)) => (a.to_bits().into(), b.to_bits().into(), 32),
-            (IpAddr::V6(a), IpAddr::V6(b)) => (a.to_bits(), b.to_bits(), 128),
-            _ => return false,
-        };
-        let further = u32::from(length - self.bits.min(length));
-        (own ^ other).checked_shr(further).unwrap_or_default() == 0
-    }
-}
-
-impl FromStr for Network {
-    type Err = &'static str;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let (address, bits) = text.split_once('/').map_or((text, None), |(a, b)| (a, Some(b)));
-        let address: IpAddr = address.parse().map_err(|_| "is no IP address")?;
-        let most = if address.is_ipv4() { 32 } else { 128 };
-        let bits = bits.map_or(Ok(most), str::parse).ok().filter(|bits| *bits <= most);
-        Ok(Self { address, bits: bits.ok_or("has no such number of bits")? })
-    }
-}
 
 /// What is known of a header by its beginning.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -202,18 +167,6 @@ mod tests {
         ] {
             assert_eq!(exactly(bytes).0, Header::None, "{bytes:?}");
         }
-    }
-
-    #[test]
-    fn a_network_has_the_addresses_with_its_first_bits() {
-        let has = |address: &str, bits, other: &str| {
-            Network { address: address.parse().unwrap(), bits }.has(other.parse().unwrap())
-        };
-        assert!(has("10.0.0.0", 8, "10.255.1.2") && !has("10.0.0.0", 8, "11.0.0.1"));
-        assert!(has("10.0.0.5", 32, "10.0.0.5") && !has("10.0.0.5", 32, "10.0.0.4"));
-        assert!(has("10.0.0.5", 32, "::ffff:10.0.0.5") && has("0.0.0.0", 0, "8.8.8.8"));
-        assert!(has("fd00::", 8, "fd12::1") && !has("fd00::", 8, "fe80::1"));
-        assert!(has("::", 0, "fd12::1") && !has("::", 0, "10.0.0.1"));
     }
 
     proptest! {

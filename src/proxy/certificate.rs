@@ -8,7 +8,6 @@ use std::sync::Arc;
 
 use sha2::{Digest as _, Sha256, Sha384, Sha512};
 use tokio_rustls::TlsAcceptor;
-use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::server::NoServerSessionStorage;
@@ -45,7 +44,7 @@ impl Certificate {
         let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(
             |_| "has a key that cannot be read: it is wanted as PEM, without a password",
         )?;
-        let config = ServerConfig::builder_with_provider(provider())
+        let config = ServerConfig::builder_with_provider(quorate_pgwire::tls::provider())
             .with_safe_default_protocol_versions()
             .map_err(|error| error.to_string())?
             .with_no_client_auth()
@@ -60,15 +59,6 @@ impl Certificate {
         config.send_tls13_tickets = 0;
         Ok(Self { acceptor: Arc::new(config).into(), end_point })
     }
-}
-
-/// Key exchange that withstands quantum computers would need another library, which takes minutes to compile.
-#[allow(deprecated)]
-pub(crate) fn provider() -> Arc<CryptoProvider> {
-    // PostgreSQL before 18 takes P-256 alone: any other first would cost a round trip, and P-384 a millisecond too.
-    let kx_groups =
-        vec![ring::kx_group::SECP256R1, ring::kx_group::X25519, ring::kx_group::SECP384R1];
-    Arc::new(CryptoProvider { kx_groups, ..ring::default_provider() })
 }
 
 /// What a login is bound to on a connection with this certificate: its digest, by the function that its signature

@@ -42,13 +42,13 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use quorate_pgwire::protocol::backend;
+use quorate_pgwire::refusal::{Refusal, field};
 use tokio::io::AsyncReadExt as _;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::warn;
 
 use crate::opening::{Key, Replication, Start};
-use crate::protocol::backend;
-use crate::refusal::{Refusal, field};
 use crate::scram::Keys;
 use crate::session::Port;
 

@@ -35,14 +35,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_proxy::{ClusterSettings, Proxy, Settings, Source, StartError, Trust};
+use quorate_client::{Client, Holder, SOCKET};
+use quorate_config::{Config, ProxyHost, Tls};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tracing::{info, warn};
 
-use crate::client::{self, Client, Holder, SOCKET};
-use crate::config::{self, Config, ProxyHost, Tls};
-
+use crate::{ClusterSettings, Proxy, Settings, Source, StartError, Trust};
 use certificate::Vouches;
 
 pub use turn::{LockError, PID_FILE};
@@ -71,7 +70,7 @@ pub enum Error {
     },
     /// The control plane cannot be asked.
     #[error(transparent)]
-    Client(#[from] client::Error),
+    Client(#[from] quorate_client::Error),
     /// The key is none.
     #[error("key or authority: {0}")]
     Key(String),
@@ -127,7 +126,7 @@ impl Task {
     pub fn of_node(config: &Config) -> Result<Self, Error> {
         let no_proxy = || Error::NoProxy { file: config.file.clone() };
         // Every member has the verifiers of all users; that of this node tells them through its socket.
-        let verifiers = |cluster: &config::ProxyCluster| {
+        let verifiers = |cluster: &quorate_config::ProxyCluster| {
             let member = config.members.iter().find(|member| member.cluster == cluster.name)?;
             Some(Source {
                 socket: member.postgres_socket(),
@@ -140,7 +139,7 @@ impl Task {
         let made = config.node.data_dir.join(CERTIFICATE);
         let made = Tls { cert: made.clone(), key: made };
         let certificate = Some(proxy.certificate.clone().unwrap_or(made));
-        let socket = config.node.run_dir.join(crate::api::SOCKET);
+        let socket = config.node.run_dir.join(quorate_net::API_SOCKET);
         let mut endpoints = vec![format!("{SOCKET}{}", socket.display())];
         endpoints.extend(config.controllers.iter().map(|c| c.address.to_string()));
         let client = Client::new(&endpoints, ANSWER)?;
@@ -152,11 +151,11 @@ impl Task {
 }
 
 fn settings(
-    proxy: &config::Proxy,
-    verifiers: impl Fn(&config::ProxyCluster) -> Option<Source>,
+    proxy: &quorate_config::Proxy,
+    verifiers: impl Fn(&quorate_config::ProxyCluster) -> Option<Source>,
 ) -> Settings {
     let number = |n: u64| usize::try_from(n).unwrap_or(usize::MAX);
-    let cluster = |cluster: &config::ProxyCluster| ClusterSettings {
+    let cluster = |cluster: &quorate_config::ProxyCluster| ClusterSettings {
         name: cluster.name.to_string(),
         rw: cluster.rw_port.map(|port| proxy.address(port)),
         ro: cluster.ro_port.map(|port| proxy.address(port)),

@@ -5,9 +5,8 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
+use quorate_pgwire::frames::WHOLE_MAX;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-
-use crate::frames::WHOLE_MAX;
 
 /// How much is read at a time, at least.
 const READ: usize = 56 * 1024;

@@ -25,9 +25,10 @@ use matching::{Candidates, Login, Origin, ServerHost};
 use rules::{Method, Rules};
 pub(crate) use source::MemberRules;
 
+use quorate_pgwire::refusal::Refusal;
+
 use crate::opening::Start;
 use crate::place::Now;
-use crate::refusal::Refusal;
 use crate::session::{Port, nobody};
 
 /// Where a client is.

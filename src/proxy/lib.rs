@@ -63,8 +63,8 @@ mod balancer;
 mod certificate;
 mod commit_guard;
 mod credentials;
+pub mod daemon;
 mod flow;
-mod frames;
 mod hba;
 mod lag;
 mod login;
@@ -77,11 +77,9 @@ mod place;
 mod pool;
 mod positions;
 mod prepared;
-mod protocol;
 mod proxy;
 mod reach;
 mod reads;
-mod refusal;
 mod relay;
 mod role;
 mod routes;
@@ -90,12 +88,11 @@ mod session;
 mod sessions;
 mod setting_names;
 mod settings;
-mod sql;
 mod state;
 mod stream;
 mod talk;
 mod touch;
-#[cfg(feature = "trial")]
+#[cfg(feature = "fuzzing")]
 pub mod trial;
 mod tunnel;
 mod usage;
@@ -103,17 +100,15 @@ mod verifiers;
 mod wire;
 
 pub use account::{Account, Ledger, TOLD_MAX, Tally, Told, Who};
-pub use admin::{
-    ClientId, ClientInfo, ClientState, Filter, InvalidClientId, NAME_BYTES_MAX, truncate_name,
-};
-pub use balancer::Network;
+pub use admin::{ClientId, ClientInfo, ClientState, Filter, InvalidClientId, truncate_name};
 pub use certificate::Certificate;
 pub use lag::Lag;
 pub use pool::{PoolInfo, PoolStats, ServerInfo, ServerState};
 pub use positions::lsn;
 pub use proxy::{Proxy, StartError, Trust};
-pub use reach::{Authority, encrypts_with_anybody};
+pub use reach::Authority;
 pub use routes::{Cluster, Routes, Server, Standby};
+pub use settings::Network;
 pub use settings::{
     ClusterSettings, Consistency, Encryption, Kind, PoolOverride, PoolSettings, PrimaryReads,
     ServerEncryption, Settings,

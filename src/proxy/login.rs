@@ -8,15 +8,15 @@
 use std::fmt;
 use std::time::Duration;
 
+use quorate_pgwire::frames::{HEAD, message};
+use quorate_pgwire::protocol::{backend, frontend};
+use quorate_pgwire::refusal::{Refusal, field};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 
 use crate::credentials::{CheckedBy, CredentialRegistry, RoleId};
-use crate::frames::{HEAD, message};
 use crate::hba::{Admission, Authenticator, Challenge};
 use crate::opening::{Key, Replication, Start};
-use crate::protocol::{backend, frontend};
-use crate::refusal::{Refusal, field};
 use crate::role::{Said, find_out};
 use crate::scram::{self, Door, Guest, Keys, ServerFirst, Verifier};
 use crate::stream::Known;

@@ -2,11 +2,11 @@
 
 use std::fmt::{self, Write as _};
 
+use quorate_pgwire::frames::HEAD;
+use quorate_pgwire::refusal::field;
 use tracing::warn;
 
-use crate::frames::HEAD;
 use crate::login::Failure;
-use crate::refusal::field;
 use crate::session::Port;
 use crate::sessions::Connected;
 

@@ -11,16 +11,16 @@
 
 use std::time::Duration;
 
+use quorate_pgwire::frames::HEAD;
+use quorate_pgwire::protocol::backend;
+use quorate_pgwire::refusal::{Refusal, field};
 use tokio::time::{Instant, sleep_until, timeout};
 use tracing::debug;
 
 use crate::account::count;
-use crate::frames::HEAD;
 use crate::login::{self, Failure, Role};
 use crate::opening::Start;
 use crate::place::Now;
-use crate::protocol::backend;
-use crate::refusal::{Refusal, field};
 use crate::relay::{Loss, ask, fail};
 use crate::session::{At, Baggage, Port, Session, nobody};
 use crate::settings::Kind;

@@ -6,16 +6,16 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
+use quorate_pgwire::protocol::NAME_BYTES_MAX;
+
+use quorate_pgwire::refusal::Refusal;
+
 use crate::hba::Admission;
-use crate::refusal::Refusal;
 
 /// Longest packet that is taken, in bytes (`MAX_STARTUP_PACKET_LENGTH` in PostgreSQL's `pqcomm.h`).
 pub(crate) const LENGTH_MAX: usize = 10_000;
 /// Length and number.
 pub(crate) const HEAD: usize = 8;
-
-/// PostgreSQL truncates the names of user and database to this length (`NAMEDATALEN - 1`).
-const NAME_BYTES_MAX: usize = 63;
 
 const CANCEL: u32 = (1234 << 16) | 5678;
 const TLS: u32 = (1234 << 16) | 5679;
@@ -59,7 +59,7 @@ impl Key {
 
     /// The same as a message.
     pub(crate) fn encode(&self) -> Vec<u8> {
-        crate::frames::message(b'K', &[&self.pid.to_be_bytes()[..], &self.secret].concat())
+        quorate_pgwire::frames::message(b'K', &[&self.pid.to_be_bytes()[..], &self.secret].concat())
     }
 
     /// The packet that cancels the query of this session.

@@ -2,11 +2,12 @@
 //!
 //! Its answer is always read to the end, however long that takes, so that no part of it reaches the client.
 
+use quorate_pgwire::frames::{self, Broken, HEAD, message};
+use quorate_pgwire::protocol::{backend, frontend};
+use quorate_pgwire::refusal::field;
+
 use crate::commit_guard::Barrier;
-use crate::frames::{self, Broken, HEAD, message};
 use crate::login::columns;
-use crate::protocol::{backend, frontend};
-use crate::refusal::field;
 use crate::relay::{ANSWER_MAX, Row};
 
 /// Why the proxy runs a query.

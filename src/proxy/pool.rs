@@ -43,7 +43,7 @@ mod session_state;
 mod slot;
 mod startup;
 mod statements;
-#[cfg(feature = "trial")]
+#[cfg(feature = "fuzzing")]
 pub(crate) mod trial;
 
 pub use admin::{PoolInfo, PoolStats, ServerInfo, ServerState};

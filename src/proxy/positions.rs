@@ -14,21 +14,20 @@ use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use quorate_pgwire::frames::message;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tracing::debug;
 
-use crate::frames::message;
-use crate::login;
 use crate::opening::Start;
 use crate::place::Place;
 use crate::reach::Reach;
-use crate::relay;
 use crate::routes::Cluster;
 use crate::scram::Keys;
 use crate::sessions::lock;
 use crate::settings::Consistency;
 use crate::wire::Wire;
+use crate::{login, relay};
 
 /// How often servers are asked.
 const EVERY: Duration = Duration::from_millis(20);

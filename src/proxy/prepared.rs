@@ -2,7 +2,7 @@
 //!
 //! The server remembers the whole query string. Running that again would repeat the other statements, writes included.
 
-use crate::sql::{Token, valid_readings};
+use quorate_pgwire::sql::{Token, valid_readings};
 
 /// The statement in `text` that has prepared `name`; `None` if that is not certain.
 pub(crate) fn statement<'a>(text: &'a str, name: &str) -> Option<&'a str> {

@@ -4,38 +4,26 @@
 //! vouches for the nodes, or the login is bound to the connection, which only a server survives that knows the
 //! password of the user.
 
-use std::fmt;
-use std::io;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
+use std::{fmt, io};
 
+use quorate_pgwire::frames::HEAD;
+use quorate_pgwire::protocol::backend;
+use quorate_pgwire::refusal::field;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
-use tokio_rustls::rustls::client::danger::{
-    HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
-};
-use tokio_rustls::rustls::client::{
-    Resumption, verify_server_cert_signed_by_trust_anchor, verify_server_name,
-};
-use tokio_rustls::rustls::crypto::{
-    WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature,
-};
+use tokio_rustls::rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::server::ParsedCertificate;
-use tokio_rustls::rustls::{
-    self, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme,
-};
+use tokio_rustls::rustls::{self, RootCertStore};
 
-use crate::certificate::provider;
-use crate::frames::HEAD;
 use crate::login::{Failure, gone};
 use crate::opening::{self, Start};
-use crate::protocol::backend;
-use crate::refusal::field;
 use crate::settings::ServerEncryption;
 use crate::wire::Wire;
 
@@ -81,7 +69,7 @@ impl Authority {
             return false;
         };
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        let (now, known) = (UnixTime::since_unix_epoch(now), provider());
+        let (now, known) = (UnixTime::since_unix_epoch(now), quorate_pgwire::tls::provider());
         let algorithms = known.signature_verification_algorithms.all;
         verify_server_cert_signed_by_trust_anchor(&own, &self.0, between, now, algorithms).is_ok()
             && verify_server_name(&own, &host).is_ok()
@@ -157,25 +145,8 @@ impl Reach {
     }
 }
 
-/// Encrypts with whoever is there: by the login, or by the certificate, it is found out later who that is.
-///
-/// # Errors
-/// The library has no version of TLS that is safe.
-pub fn encrypts_with_anybody() -> Result<ClientConfig, rustls::Error> {
-    let provider = provider();
-    let anybody = Arc::new(Anybody(provider.signature_verification_algorithms));
-    let mut config = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()?
-        .dangerous()
-        .with_custom_certificate_verifier(anybody)
-        .with_no_client_auth();
-    // Each connection is greeted anew: what a login is bound to holds for one alone.
-    config.resumption = Resumption::disabled();
-    Ok(config)
-}
-
 pub(crate) fn connector() -> Result<TlsConnector, rustls::Error> {
-    let mut config = encrypts_with_anybody()?;
+    let mut config = quorate_pgwire::tls::encrypts_with_anybody()?;
     config.enable_sni = false;
     Ok(Arc::new(config).into())
 }
@@ -233,45 +204,6 @@ async fn in_time<T>(
 
 async fn open(address: &str) -> io::Result<Wire> {
     Ok(Wire::new(TcpStream::connect(address).await?, SERVER_IDLE))
-}
-
-/// Takes every certificate: it is looked at later whose it is.
-#[derive(Debug)]
-struct Anybody(WebPkiSupportedAlgorithms);
-
-impl ServerCertVerifier for Anybody {
-    fn verify_server_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        _: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls12_signature(message, certificate, signature, &self.0)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls13_signature(message, certificate, signature, &self.0)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.supported_schemes()
-    }
 }
 
 #[cfg(test)]

@@ -4,7 +4,8 @@
 
 use std::borrow::Cow;
 
-use crate::sql::{Kind, Token, is_relative_time, valid_readings};
+use quorate_pgwire::sql::{Kind, Token, is_relative_time, valid_readings};
+
 use crate::touch::touches;
 
 /// Where a statement may run.
@@ -44,7 +45,7 @@ const CLOCK: &[&str] = &[
 ];
 
 /// Classifies a query string.
-#[cfg(any(test, feature = "trial"))]
+#[cfg(any(test, feature = "fuzzing"))]
 pub(crate) fn of(text: &[u8]) -> Reads {
     classify(text, &mut Vec::new())
 }

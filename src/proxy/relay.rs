@@ -9,17 +9,17 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use quorate_pgwire::frames::{self, Frames, HEAD, Verdict, WHOLE_MAX, message};
+use quorate_pgwire::protocol::backend;
+use quorate_pgwire::refusal::{Refusal, field};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite};
 use tokio::time::timeout;
 
 use crate::commit_guard::{CommitGuard, inspects};
 use crate::flow::{BUFFER, Backlog, read};
-use crate::frames::{self, Frames, HEAD, Verdict, WHOLE_MAX, message};
 use crate::login::columns;
 use crate::own_query::{OwnQuery, Progress};
 use crate::positions::Sight;
-use crate::protocol::backend;
-use crate::refusal::{Refusal, field};
 use crate::sessions::{Control, lock, order};
 use crate::stream::Stream;
 use crate::talk::Talk;

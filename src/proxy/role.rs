@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use quorate_pgwire::frames::{HEAD, message};
 use tokio::time::sleep;
 
-use crate::frames::{HEAD, message};
 use crate::login::Failure;
 use crate::wire::Wire;
 

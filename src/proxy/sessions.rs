@@ -12,13 +12,13 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use futures_util::task::AtomicWaker;
+use quorate_pgwire::refusal::Refusal;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use crate::account::{Account, Note, Who};
 use crate::admin::{ClientId, ClientInfo, Filter, truncate_name};
 use crate::opening::Key;
-use crate::refusal::Refusal;
 use crate::scram::same;
 use crate::settings::Settings;
 

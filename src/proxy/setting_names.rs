@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::sql::{Kind, Token, readings, split_cstring};
+use quorate_pgwire::sql::{Kind, Token, readings, split_cstring};
 
 /// Maximum number of names per session.
 pub(crate) const NAMES_MAX: usize = 128;

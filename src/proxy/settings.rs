@@ -3,7 +3,10 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::balancer::Network;
+pub use quorate_config::{
+    Consistency, Encryption, Network, PoolOverride, PoolSettings, PrimaryReads, ServerEncryption,
+};
+
 use crate::verifiers::Source;
 
 /// Everything that a proxy is told before it starts.
@@ -37,66 +40,6 @@ pub struct Settings {
     pub threads: usize,
 }
 
-/// Limits and timeouts of transaction pooling. Every limit applies per member.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PoolSettings {
-    /// Maximum number of pinned server connections per user and database that do not count against the pool size.
-    pub pinned_max: usize,
-    /// Maximum number of server connections to one database, across all users.
-    pub database_servers_max: Option<usize>,
-    /// Maximum number of server connections of one user, across all databases.
-    pub user_servers_max: Option<usize>,
-    /// Maximum number of server connections across all pools.
-    pub servers_max: Option<usize>,
-    /// Limits of particular users and databases. The first entry that matches and sets a limit decides it.
-    pub overrides: Vec<PoolOverride>,
-    /// An unused server connection is closed after this time.
-    pub server_idle_timeout: Duration,
-    /// A server connection is closed at the first transaction boundary after this time, unless it is pinned.
-    pub server_lifetime: Duration,
-    /// A client that is idle outside a transaction is disconnected after this time.
-    pub client_idle_timeout: Option<Duration>,
-    /// A client that is idle inside a transaction is disconnected after this time.
-    pub idle_in_transaction_timeout: Option<Duration>,
-    /// How long a client that sends transactions back to back keeps its server connection while others wait.
-    pub time_slice: Duration,
-    /// Extensions that the operator declares to keep no state in a session.
-    pub stateless_extensions: Vec<String>,
-}
-
-impl Default for PoolSettings {
-    fn default() -> Self {
-        Self {
-            pinned_max: 50,
-            database_servers_max: None,
-            user_servers_max: None,
-            servers_max: None,
-            overrides: Vec::new(),
-            server_idle_timeout: Duration::from_secs(60),
-            server_lifetime: Duration::from_secs(3600),
-            client_idle_timeout: None,
-            idle_in_transaction_timeout: None,
-            time_slice: Duration::from_millis(50),
-            stateless_extensions: Vec::new(),
-        }
-    }
-}
-
-/// Limits of the pools that match a user, a database, or both.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct PoolOverride {
-    /// The user; `None` matches every user.
-    pub user: Option<String>,
-    /// The database; `None` matches every database.
-    pub database: Option<String>,
-    /// Replaces [`Settings::pool_size`] for each matching pool.
-    pub pool_size: Option<usize>,
-    /// Replaces [`PoolSettings::pinned_max`] for each matching pool.
-    pub pinned_max: Option<usize>,
-    /// Maximum number of server connections of all matching pools together.
-    pub servers_max: Option<usize>,
-}
-
 /// The ports of one cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterSettings {
@@ -124,46 +67,6 @@ pub struct ClusterSettings {
     pub enforce_hba: bool,
     /// Where the passwords' verifiers are asked for. Without, sessions end with their primary.
     pub verifiers: Option<Source>,
-}
-
-/// Whether the primary serves the clients that only read.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum PrimaryReads {
-    /// Where no standby can.
-    Fallback,
-    /// As a standby would.
-    Always,
-    /// Never.
-    Never,
-}
-
-/// With whom clients encrypt.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Encryption {
-    /// With the proxy.
-    Terminate,
-    /// With their server.
-    Pass,
-}
-
-/// Whether the way to servers is encrypted.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ServerEncryption {
-    /// Never.
-    Disable,
-    /// Where the server can.
-    Prefer,
-    /// Always, and only a server is taken that proves who it is.
-    Verify,
-}
-
-/// Whose writes a client sees at least that is served by standbys, too.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Consistency {
-    /// Its own.
-    Session,
-    /// Those of all clients of this proxy with the same user and database.
-    User,
 }
 
 /// What a port is for.

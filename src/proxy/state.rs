@@ -3,7 +3,8 @@
 //! Every name of the question is qualified, and the question disturbs nothing: it goes by a prepared statement
 //! with a name of its own, so that the client's statement without a name stays.
 
-use crate::frames::message;
+use quorate_pgwire::frames::message;
+
 use crate::prepared;
 use crate::setting_names::SettingNames;
 

@@ -6,8 +6,8 @@
 
 use std::collections::VecDeque;
 
-use crate::protocol::{backend, frontend};
-use crate::refusal::field;
+use quorate_pgwire::protocol::{backend, frontend};
+use quorate_pgwire::refusal::field;
 
 /// A message from the client that affects the number of ReadyForQuery messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -6,9 +6,10 @@
 
 use std::collections::BTreeMap;
 
-use crate::protocol::frontend;
+use quorate_pgwire::protocol::frontend;
+use quorate_pgwire::sql::{blank, split_cstring as name};
+
 use crate::setting_names::SettingNames;
-use crate::sql::{blank, split_cstring as name};
 
 /// Statements that begin so change data at most.
 const HARMLESS: &[&str] = &[

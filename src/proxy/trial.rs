@@ -4,16 +4,18 @@
 
 use std::collections::BTreeSet;
 
+use quorate_pgwire::frames::{self, HEAD, message};
+use quorate_pgwire::protocol::{backend, frontend};
+use quorate_pgwire::refusal;
+use quorate_pgwire::sql::split_cstring;
+
 use crate::balancer::{self, Header};
-use crate::frames::{self, HEAD, message};
 use crate::opening::{self, Opening};
 use crate::pool::trial::{self, Startup};
-use crate::protocol::{backend, frontend};
 use crate::reads::{self, Reads};
 use crate::scram::{Door, Guest, Verifier};
-use crate::sql::split_cstring;
 use crate::touch::{Effect, Trace, gives_up};
-use crate::{positions, prepared, refusal, role};
+use crate::{positions, prepared, role};
 
 /// The first bytes of a connection, and what both sides say in a login.
 pub fn opens(bytes: &[u8]) {

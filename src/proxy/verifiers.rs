@@ -9,6 +9,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use quorate_pgwire::frames::{HEAD, message};
+use quorate_pgwire::protocol::{backend, frontend};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixStream;
 use tokio::sync::{mpsc, oneshot};
@@ -16,11 +18,9 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, info, warn};
 
 use crate::credentials::{CredentialRegistry, RoleId};
-use crate::frames::{HEAD, message};
 use crate::hba::MemberRules;
 use crate::login::{Failure, Secret, columns, log_in};
 use crate::opening;
-use crate::protocol::{backend, frontend};
 use crate::relay::Row;
 use crate::scram::Verifier;
 use crate::sessions::lock;

@@ -3,16 +3,16 @@
 use std::io;
 use std::time::Duration;
 
+use quorate_pgwire::frames::{self, HEAD};
+use quorate_pgwire::protocol::frontend;
+use quorate_pgwire::refusal::Refusal;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::certificate::Certificate;
-use crate::frames::{self, HEAD};
 use crate::opening::{self, Opening};
-use crate::protocol::frontend;
-use crate::refusal::Refusal;
 use crate::stream::Stream;
 
 /// Longest message of a login, in bytes: tokens of GSSAPI have at most 65535.

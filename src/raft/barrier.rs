@@ -12,14 +12,14 @@ use futures_util::future::BoxFuture;
 use openraft::async_runtime::{Oneshot, OneshotSender, WatchReceiver};
 use openraft::errors::{LinearizableReadError, RaftError};
 use openraft::{AsyncRuntime, LinearizerOption};
+use quorate_domain::mutant::{Mutant, without};
+use quorate_host::watch;
 
-use super::error::{BarrierError, FatalReason, Leader};
-use super::role::{fatal_reason, own_leadership};
-use super::service::Core;
-use super::slow_peers::Acknowledgements;
-use super::state_machine::Applied;
-use crate::domain::mutant::{Mutant, without};
-use crate::watch;
+use crate::error::{BarrierError, FatalReason, Leader};
+use crate::role::{fatal_reason, own_leadership};
+use crate::service::Core;
+use crate::slow_peers::Acknowledgements;
+use crate::state_machine::Applied;
 
 type Outcome = Result<Arc<Applied>, BarrierError>;
 type Waiter<RT> = <<RT as AsyncRuntime>::Oneshot as Oneshot>::Sender<Outcome>;
@@ -149,7 +149,8 @@ async fn read_index<RT: AsyncRuntime>(
 
 #[cfg(test)]
 mod tests {
-    use super::super::runtime::BootRuntime;
+    use quorate_host::boot_runtime::BootRuntime;
+
     use super::*;
 
     /// A caller that comes while a barrier is on its way is answered by the next one, together

@@ -12,12 +12,12 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use openraft::AsyncRuntime;
+use quorate_domain::mutant::{Mutant, without};
+use quorate_host::watch;
 
-use super::network::Caller;
-use super::types::{LogId, Peer};
-use super::wire::{Hello, HelloReply, Method, StoreId, Transport};
-use crate::domain::mutant::{Mutant, without};
-use crate::watch;
+use crate::network::Caller;
+use crate::types::{LogId, Peer};
+use crate::wire::{Hello, HelloReply, Method, StoreId, Transport};
 
 /// Maximum time that a starting controller delays Raft requests for a peer that is down.
 const STARTUP_DELAY_MAX: Duration = Duration::from_millis(300);

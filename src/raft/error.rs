@@ -4,11 +4,12 @@
 
 use std::fmt;
 
-use super::formation::FormationError;
-use super::identity::IdentityError;
-use super::kv;
-use super::types::Peer;
-use crate::domain::generation::Generation;
+use quorate_domain::generation::Generation;
+
+use crate::formation::FormationError;
+use crate::identity::IdentityError;
+use crate::kv;
+use crate::types::Peer;
 
 /// A leader, as a hint for where to go.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -4,7 +4,7 @@
 //! off, or whose disk stands still, is not told that another leads: so it has to see by itself that
 //! what it is asked would lead nowhere, and whoever asks it has to turn to another.
 
-use crate::watch;
+use quorate_host::watch;
 
 /// What keeps a node from leading, whatever its role.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

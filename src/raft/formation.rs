@@ -14,14 +14,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use openraft::AsyncRuntime;
+use quorate_domain::generation::Generation;
+use quorate_domain::mutant::{Mutant, without};
 
-use super::network::Caller;
-use super::options::Options;
-use super::removal::ask_all;
-use super::types::Peer;
-use super::wire::{Hello, HelloReply, StoreId, Transport};
-use crate::domain::generation::Generation;
-use crate::domain::mutant::{Mutant, without};
+use crate::network::Caller;
+use crate::options::Options;
+use crate::removal::ask_all;
+use crate::types::Peer;
+use crate::wire::{Hello, HelloReply, StoreId, Transport};
 
 const RETRY_AFTER: Duration = Duration::from_millis(200);
 /// How often the reason for waiting is logged.

@@ -10,12 +10,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use futures_util::future::{Either, select};
 use openraft::AsyncRuntime;
 use openraft::async_runtime::WatchReceiver;
+use quorate_domain::generation::Generation;
+use quorate_host::watch;
 
-use super::identity::{Ended, Keeper};
-use super::service::Core;
-use super::wire::Refusal;
-use crate::domain::generation::Generation;
-use crate::watch;
+use crate::identity::{Ended, Keeper};
+use crate::service::Core;
+use crate::wire::Refusal;
 
 #[derive(Debug)]
 struct Inner {

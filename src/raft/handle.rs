@@ -10,28 +10,28 @@ use std::time::Duration;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, RaftError};
 use openraft::{AsyncRuntime, Instant};
+use quorate_domain::access::Caller;
+use quorate_domain::generation::Generation;
+use quorate_domain::level::{Level, Raise};
+use quorate_domain::mutant::{Mutant, without};
+use quorate_domain::nodes::NodesCommand;
+use quorate_domain::{Command, Reply};
+use quorate_host::watch;
 
-use super::append_monitor::AppendMonitor;
-use super::barrier::Barriers;
-use super::error::{BarrierError, FatalReason, Leader, ProposeError};
-use super::fitness::{self, Fitness};
-use super::generation::Standing;
-use super::log_store::LogStore;
-use super::record;
-use super::removal::Greeter;
-use super::role::{Role, fatal_reason};
-use super::service::{Core, Service};
-use super::slow_peers::Acknowledgements;
-use super::stalls::Stalls;
-use super::state_machine::Applied;
-use super::types::{Asked, Peer, Proposal};
-use crate::domain::access::Caller;
-use crate::domain::generation::Generation;
-use crate::domain::level::{Level, Raise};
-use crate::domain::mutant::{Mutant, without};
-use crate::domain::nodes::NodesCommand;
-use crate::domain::{Command, Reply};
-use crate::watch;
+use crate::append_monitor::AppendMonitor;
+use crate::barrier::Barriers;
+use crate::error::{BarrierError, FatalReason, Leader, ProposeError};
+use crate::fitness::{self, Fitness};
+use crate::generation::Standing;
+use crate::log_store::LogStore;
+use crate::record;
+use crate::removal::Greeter;
+use crate::role::{Role, fatal_reason};
+use crate::service::{Core, Service};
+use crate::slow_peers::Acknowledgements;
+use crate::stalls::Stalls;
+use crate::state_machine::Applied;
+use crate::types::{Asked, Peer, Proposal};
 
 const SHUTDOWN_MAX: Duration = Duration::from_secs(5);
 
@@ -278,7 +278,7 @@ impl<RT: AsyncRuntime> Handle<RT> {
             (id, configured.cloned().unwrap_or_default())
         };
         let end = m.last_log_index.map_or(0, |i| i + 1);
-        let lag = |matched: &Option<super::types::LogId>| {
+        let lag = |matched: &Option<crate::types::LogId>| {
             matched.map(|id| end.saturating_sub(id.index + 1))
         };
         let answers = |id: &u64| {

@@ -13,16 +13,16 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use openraft::AsyncRuntime;
+use quorate_domain::generation::Generation;
+use quorate_domain::level::Level;
+use quorate_domain::mutant::{Mutant, without};
 use rand::Rng;
 use serde::{Deserialize, Serialize};
 
-use super::kv::{Batch, Error, KvEngine, Space};
-use super::log_store::{submit_synced, write_synced};
-use super::record;
-use super::wire::{Refusal, StoreId};
-use crate::domain::generation::Generation;
-use crate::domain::level::Level;
-use crate::domain::mutant::{Mutant, without};
+use crate::kv::{Batch, Error, KvEngine, Space};
+use crate::log_store::{submit_synced, write_synced};
+use crate::record;
+use crate::wire::{Refusal, StoreId};
 
 const OWN: &[u8] = b"identity";
 const PEER_PREFIX: &[u8] = b"peer/";
@@ -358,9 +358,10 @@ impl PeerStores {
 
 #[cfg(test)]
 mod tests {
-    use super::super::kv_mem::KvMem;
-    use super::super::runtime::BootRuntime;
+    use quorate_host::boot_runtime::BootRuntime;
+
     use super::*;
+    use crate::kv_mem::KvMem;
 
     type Rt = BootRuntime;
 

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::kv::{Batch, Done, Error, KvEngine, Pair, Space, Visit, Write};
+use crate::kv::{Batch, Done, Error, KvEngine, Pair, Space, Visit, Write};
 
 type Image = BTreeMap<(Space, Vec<u8>), Vec<u8>>;
 

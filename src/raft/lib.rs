@@ -16,37 +16,26 @@
 pub mod append_monitor;
 mod barrier;
 mod commit_floor;
-#[cfg(not(quorate_sim))]
-pub mod disk;
 pub mod error;
 mod fitness;
 mod formation;
 mod generation;
-#[cfg(not(quorate_sim))]
-pub mod grpc;
 mod handle;
-pub(crate) mod identity;
+pub mod identity;
 pub mod kv;
-#[cfg(test)]
-mod kv_conformance;
 pub mod kv_mem;
-#[cfg(not(quorate_sim))]
-pub mod kv_rocks;
 mod liveness;
 pub mod log_store;
 mod log_tail;
 mod membership;
 mod network;
-#[cfg(not(quorate_sim))]
 pub mod offline;
 mod options;
 mod quiet;
-pub(crate) mod record;
+pub mod record;
 mod removal;
 mod role;
-#[cfg(not(quorate_sim))]
-pub mod runtime;
-mod service;
+pub mod service;
 mod slow_peers;
 mod snapshot;
 mod stalls;
@@ -55,12 +44,9 @@ pub mod state_machine;
 mod transfer;
 pub mod types;
 mod unwritten;
-pub(crate) mod wal_check;
 mod watchdog;
 pub mod wire;
 
-#[cfg(not(quorate_sim))]
-pub use disk::{Disk, StoreSpace};
 pub use error::{BarrierError, FatalReason, Leader, ProposeError, StartError, TransferError};
 pub use fitness::Fitness;
 pub use formation::FormationError;

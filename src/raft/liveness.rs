@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use openraft::AsyncRuntime;
 use openraft::async_runtime::WatchReceiver;
+use quorate_host::watch;
 
-use super::service::Core;
-use crate::watch;
+use crate::service::Core;
 
 /// How often it is asked.
 const ASK_EVERY: Duration = Duration::from_secs(5);

@@ -20,13 +20,13 @@ use std::time::Duration;
 use openraft::async_runtime::{Oneshot, OneshotSender};
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{AsyncRuntime, LogState, OptionalSend, RaftLogReader};
+use quorate_domain::mutant::{Mutant, without};
 
-use super::append_monitor::AppendMonitor;
-use super::kv::{Batch, Error, KvEngine, Space};
-use super::log_tail::{LogTail, next};
-use super::record;
-use super::types::{Entry, LogId, TypeConfig, Vote};
-use crate::domain::mutant::{Mutant, without};
+use crate::append_monitor::AppendMonitor;
+use crate::kv::{Batch, Error, KvEngine, Space};
+use crate::log_tail::{LogTail, next};
+use crate::record;
+use crate::types::{Entry, LogId, TypeConfig, Vote};
 
 pub(super) const VOTE: &[u8] = b"vote";
 pub(super) const COMMITTED: &[u8] = b"committed";

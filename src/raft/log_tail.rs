@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use super::types::{Entry, LogId, Vote};
+use crate::types::{Entry, LogId, Vote};
 
 /// Bounds of what is kept of entries that are on disk.
 const KEEP_ENTRIES_MAX: usize = 1024;
@@ -155,8 +155,8 @@ pub fn next(log_id: Option<LogId>) -> u64 {
 mod tests {
     use openraft::EntryPayload;
 
-    use super::super::types::log_id;
     use super::*;
+    use crate::types::log_id;
 
     fn id(index: u64) -> LogId {
         log_id(1, index)

@@ -10,12 +10,12 @@ use std::time::Duration;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::{AsyncRuntime, ChangeMembers, Precondition};
+use quorate_domain::nodes::{Group, LAG_ENTRIES_MAX, Step};
 
-use super::error::{FatalReason, Leader};
-use super::handle::Handle;
-use super::role::{fatal_reason, own_leadership};
-use super::types::{Leadership, LogId, Peer, TypeConfig};
-use crate::domain::nodes::{Group, LAG_ENTRIES_MAX, Step};
+use crate::error::{FatalReason, Leader};
+use crate::handle::Handle;
+use crate::role::{fatal_reason, own_leadership};
+use crate::types::{Leadership, LogId, Peer, TypeConfig};
 
 /// Why the membership was not changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

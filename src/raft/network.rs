@@ -9,30 +9,31 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use openraft::async_runtime::Select2;
-use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError};
-use openraft::errors::{Timeout, Unreachable};
+use openraft::errors::{
+    NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable,
+};
 use openraft::network::{RPCOption, RPCTypes};
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{AsyncRuntime, OptionalSend, RaftNetworkFactory, RaftNetworkV2};
+use quorate_domain::generation::Generation;
+use quorate_domain::level::Level;
+use quorate_domain::mutant::{Mutant, without};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::commit_floor::CommitFloor;
-use super::fitness;
-use super::generation::Standing;
-use super::identity::PeerStores;
-use super::slow_peers::{Acknowledgements, Heartbeats};
-use super::types::{Peer, Snapshot, SnapshotMeta, TypeConfig, Vote};
-use super::wire::{
+use crate::commit_floor::CommitFloor;
+use crate::fitness;
+use crate::generation::Standing;
+use crate::identity::PeerStores;
+use crate::slow_peers::{Acknowledgements, Heartbeats};
+use crate::types::{Peer, Snapshot, SnapshotMeta, TypeConfig, Vote};
+use crate::wire::{
     self, CHUNK_BYTES, Chunk, ChunkReply, Header, Method, Refusal, SNAPSHOT_BYTES_MAX, StoreId,
     Transport, TransportError,
 };
-use crate::domain::generation::Generation;
-use crate::domain::level::Level;
-use crate::domain::mutant::{Mutant, without};
 
 /// Who this node is, in every message that it sends.
 #[derive(Debug, Clone)]

@@ -11,25 +11,23 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
-use std::sync::Arc;
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 
 use openraft::{EntryPayload, Membership};
+use quorate_domain::ControlState;
+use quorate_domain::apply::Position;
+use quorate_domain::generation::Generation;
+use quorate_domain::level::Level;
+use quorate_host::boot_runtime::BootRuntime;
 
-use super::identity::{self, Beneficiary, Ended, IdentityError, Own, PeerStores};
-use super::kv::{Batch, Error, KvEngine, Space};
-use super::log_store::{COMMITTED, LogStore, PURGED, VOTE};
-use super::record;
-use super::removal;
-use super::runtime::BootRuntime;
-use super::snapshot::{self, SnapshotStore};
-use super::state_machine::StateMachine;
-use super::types::{Entry, LogId, Peer, SnapshotMeta, StoredMembership, Vote, log_id};
-use super::wire::StoreId;
-use crate::domain::ControlState;
-use crate::domain::apply::Position;
-use crate::domain::generation::Generation;
-use crate::domain::level::Level;
+use crate::identity::{self, Beneficiary, Ended, IdentityError, Own, PeerStores};
+use crate::kv::{Batch, Error, KvEngine, Space};
+use crate::log_store::{COMMITTED, LogStore, PURGED, VOTE};
+use crate::snapshot::{self, SnapshotStore};
+use crate::state_machine::StateMachine;
+use crate::types::{Entry, LogId, Peer, SnapshotMeta, StoredMembership, Vote, log_id};
+use crate::wire::StoreId;
+use crate::{record, removal};
 
 /// What a store holds.
 #[derive(Debug, Clone)]
@@ -255,8 +253,8 @@ fn write(engine: &dyn KvEngine, batch: Batch) -> Result<(), Error> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::kv_mem::KvMem;
     use super::*;
+    use crate::kv_mem::KvMem;
 
     #[test]
     fn nothing_that_was_known_of_the_old_group_is_kept() {

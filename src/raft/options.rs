@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::{Config, ConfigError, SnapshotPolicy};
+use quorate_domain::level::Level;
+use quorate_domain::mutant::{Mutant, without};
 
-use super::commit_floor;
-use super::types::Peer;
-use crate::domain::level::Level;
-use crate::domain::mutant::{Mutant, without};
+use crate::commit_floor;
+use crate::types::Peer;
 
 /// Parameters of one controller.
 #[derive(Debug, Clone)]

@@ -11,11 +11,11 @@ use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
 use openraft::{AsyncRuntime, Instant};
+use quorate_host::watch;
 
-use super::fitness;
-use super::role::{self, Role, own_leadership};
-use super::service::Core;
-use crate::watch;
+use crate::fitness;
+use crate::role::{self, Role, own_leadership};
+use crate::service::Core;
 
 /// When a leader is quiet, counted from the last acknowledgement by a majority.
 #[derive(Debug, Clone, Copy)]

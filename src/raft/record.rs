@@ -6,7 +6,7 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::kv::{Batch, Error, KvEngine, Space};
+use crate::kv::{Batch, Error, KvEngine, Space};
 
 const CHECKSUM_BYTES: usize = 4;
 

@@ -13,16 +13,16 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, join_all};
 use openraft::AsyncRuntime;
 use openraft::async_runtime::WatchReceiver;
+use quorate_host::watch;
 
-use super::kv::{Batch, Error, KvEngine, Space};
-use super::log_store::write_synced;
-use super::network::Caller;
-use super::record;
-use super::role::own_leadership;
-use super::service::{Core, Service};
-use super::types::Peer;
-use super::wire::{Hello, HelloReply, Method, Transport};
-use crate::watch;
+use crate::kv::{Batch, Error, KvEngine, Space};
+use crate::log_store::write_synced;
+use crate::network::Caller;
+use crate::record;
+use crate::role::own_leadership;
+use crate::service::{Core, Service};
+use crate::types::Peer;
+use crate::wire::{Hello, HelloReply, Method, Transport};
 
 const REMOVED: &[u8] = b"removed";
 const ASK_DEADLINE: Duration = Duration::from_secs(1);

@@ -10,14 +10,14 @@ use futures_util::future::{Either, select};
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::Fatal;
 use openraft::{AsyncRuntime, RaftMetrics};
+use quorate_host::clock::Clock;
+use quorate_host::watch;
+use quorate_types::BootTime;
 
-use super::error::{FatalReason, Leader};
-use super::generation::Standing;
-use super::service::Core;
-use super::types::{Peer, TypeConfig};
-use crate::clock::Clock;
-use crate::domain::types::BootTime;
-use crate::watch;
+use crate::error::{FatalReason, Leader};
+use crate::generation::Standing;
+use crate::service::Core;
+use crate::types::{Peer, TypeConfig};
 
 /// What this node is in the Raft group, as far as it knows. A leader that is cut off does not know
 /// that it is deposed: only a read barrier proves a leadership.

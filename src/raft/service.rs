@@ -11,20 +11,20 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{Fatal, RaftError};
 use openraft::raft::{AppendEntriesRequest, SnapshotResponse, TransferLeaderRequest, VoteRequest};
 use openraft::{AsyncRuntime, Instant, Raft};
+use quorate_domain::generation::Generation;
+use quorate_domain::nodes::{Node, Nodes};
+use quorate_host::watch;
 use serde::Serialize;
 
-use super::commit_floor::CommitFloor;
-use super::identity::PeerStores;
-use super::log_store::LogStore;
-use super::network::Identity;
-use super::state_machine::{Applied, StateMachine};
-use super::types::{Peer, Snapshot, SnapshotMeta, TypeConfig, Vote};
-use super::wire::{
+use crate::commit_floor::CommitFloor;
+use crate::identity::PeerStores;
+use crate::log_store::LogStore;
+use crate::network::Identity;
+use crate::state_machine::{Applied, StateMachine};
+use crate::types::{Peer, Snapshot, SnapshotMeta, TypeConfig, Vote};
+use crate::wire::{
     self, Chunk, ChunkReply, Hello, HelloReply, Message, Method, Refusal, SNAPSHOT_BYTES_MAX,
 };
-use crate::domain::generation::Generation;
-use crate::domain::nodes::{Node, Nodes};
-use crate::watch;
 
 /// The Raft node of this crate.
 pub(super) type Core<RT> = Raft<TypeConfig<RT>, StateMachine>;

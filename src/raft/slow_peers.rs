@@ -14,10 +14,10 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use openraft::AsyncRuntime;
+use quorate_host::watch;
 
-use super::network::AskError;
-use super::types::{LogId, Vote};
-use crate::watch;
+use crate::network::AskError;
+use crate::types::{LogId, Vote};
 
 /// The parts of a heartbeat that determine its reply: the vote and the previous entry.
 type Subject = (Vote, Option<LogId>);

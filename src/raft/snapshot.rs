@@ -7,15 +7,15 @@
 use std::sync::{Arc, Mutex, PoisonError};
 
 use openraft::AsyncRuntime;
+use quorate_domain::ControlState;
+use quorate_domain::level::Level;
 use serde::Deserialize;
 
-use super::kv::{Batch, Error, KvEngine, Space};
-use super::log_store::submit_synced;
-use super::log_tail::next;
-use super::record;
-use super::types::{Snapshot, SnapshotMeta};
-use crate::domain::ControlState;
-use crate::domain::level::Level;
+use crate::kv::{Batch, Error, KvEngine, Space};
+use crate::log_store::submit_synced;
+use crate::log_tail::next;
+use crate::record;
+use crate::types::{Snapshot, SnapshotMeta};
 
 const KEY: &[u8] = b"snapshot";
 

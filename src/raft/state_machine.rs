@@ -13,19 +13,19 @@ use std::sync::Arc;
 use futures_util::{Stream, StreamExt};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
 use openraft::{AsyncRuntime, EntryPayload, Membership, OptionalSend, RaftSnapshotBuilder};
+use quorate_domain::apply::Position;
+use quorate_domain::level::Level;
+use quorate_domain::{ControlState, Reply};
+use quorate_host::watch;
 
-use super::identity::Keeper;
-use super::kv::{Error, KvEngine};
-use super::log_store::LogStore;
-use super::log_tail::next;
-use super::snapshot::{SnapshotStore, decode_state, encode_state, level_of};
-use super::types::{
+use crate::identity::Keeper;
+use crate::kv::{Error, KvEngine};
+use crate::log_store::LogStore;
+use crate::log_tail::next;
+use crate::snapshot::{SnapshotStore, decode_state, encode_state, level_of};
+use crate::types::{
     Entry, LogId, Peer, Proposal, Snapshot, SnapshotMeta, StoredMembership, TypeConfig,
 };
-use crate::domain::apply::Position;
-use crate::domain::level::Level;
-use crate::domain::{ControlState, Reply};
-use crate::watch;
 
 /// Publish at least once in so many entries, so that a long catch-up is seen to progress.
 const PUBLISH_ENTRIES_MAX: usize = 64;
@@ -235,10 +235,11 @@ impl<RT: AsyncRuntime> RaftSnapshotBuilder<TypeConfig<RT>> for SnapshotBuilder<R
 mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
-    use super::super::kv_mem::KvMem;
-    use super::super::runtime::BootRuntime;
-    use super::super::types::log_id;
+    use quorate_host::boot_runtime::BootRuntime;
+
     use super::*;
+    use crate::kv_mem::KvMem;
+    use crate::types::log_id;
 
     #[tokio::test]
     async fn a_snapshot_from_before_nodes_were_kept_gives_them_by_its_membership() {

@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use openraft::{AsyncRuntime, Instant};
 
-use super::error::{FatalReason, TransferError};
-use super::handle::{Handle, Metrics};
-use super::role::{Role, fatal_reason};
-use super::types::Peer;
+use crate::error::{FatalReason, TransferError};
+use crate::handle::{Handle, Metrics};
+use crate::role::{Role, fatal_reason};
+use crate::types::Peer;
 
 const CATCH_UP_POLL: Duration = Duration::from_millis(10);
 

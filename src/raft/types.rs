@@ -7,18 +7,16 @@ use std::cmp::Ordering;
 use std::fmt;
 use std::marker::PhantomData;
 
-use openraft::impls::leader_id_std;
-use openraft::impls::{BoxedErrorSource, InlineBatch, ProgressResponder};
+use openraft::impls::{BoxedErrorSource, InlineBatch, ProgressResponder, leader_id_std};
 use openraft::vote::RaftLeaderId;
 use openraft::{AsyncRuntime, EntryPayload, OptionalSend, RaftTypeConfig};
+use quorate_domain::access::{self, AccessCommand, Caller};
+use quorate_domain::apply::Position;
+use quorate_domain::level::{self, Raise};
+use quorate_domain::nodes::{self, NodesCommand};
+use quorate_domain::{Command, ControlState, Reply};
+use quorate_types::{ClusterName, WallMillis};
 use serde::{Deserialize, Serialize};
-
-use crate::domain::access::{self, AccessCommand, Caller};
-use crate::domain::apply::Position;
-use crate::domain::level::{self, Raise};
-use crate::domain::nodes::{self, NodesCommand};
-use crate::domain::types::{ClusterName, WallMillis};
-use crate::domain::{self, Command, ControlState, Reply};
 
 /// The Raft type configuration on runtime `RT`: the same for production and simulation.
 pub struct TypeConfig<RT>(PhantomData<fn() -> RT>);
@@ -148,7 +146,7 @@ impl Proposal {
     /// Applies the command.
     pub fn apply(&self, state: &mut ControlState, position: Position) -> Reply {
         match self {
-            Self::Cluster(command) => domain::apply(state, position, command),
+            Self::Cluster(command) => quorate_domain::apply(state, position, command),
             Self::Nodes(command) => nodes::apply(&mut state.nodes, command),
             Self::Level(command) => level::apply(&mut state.level, *command),
             Self::Access(command) => access::apply(&mut state.access, command),

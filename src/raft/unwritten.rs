@@ -12,13 +12,13 @@ use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
 use openraft::{AsyncRuntime, Instant};
+use quorate_host::watch;
 
-use super::append_monitor::AppendMonitor;
-use super::removal::Greeter;
-use super::role::{self, Role, own_leadership};
-use super::service::Core;
-use super::watchdog::successors;
-use crate::watch;
+use crate::append_monitor::AppendMonitor;
+use crate::removal::Greeter;
+use crate::role::{self, Role, own_leadership};
+use crate::service::Core;
+use crate::watchdog::successors;
 
 /// Watches until the core ends, while this node leads: every so often, for a disk that has owed an answer for longer
 /// than the second time. `ask_disks` asks the others whether theirs take a write.

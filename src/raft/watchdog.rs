@@ -13,13 +13,13 @@ use std::time::Duration;
 use futures_util::future::select;
 use openraft::async_runtime::WatchReceiver;
 use openraft::{AsyncRuntime, Instant, RaftMetrics};
+use quorate_host::watch;
 
-use super::append_monitor::AppendMonitor;
-use super::fitness;
-use super::role::{Role, own_leadership};
-use super::service::Core;
-use super::types::TypeConfig;
-use crate::watch;
+use crate::append_monitor::AppendMonitor;
+use crate::fitness;
+use crate::role::{Role, own_leadership};
+use crate::service::Core;
+use crate::types::TypeConfig;
 
 /// Times of the watchdog.
 pub(super) struct Times {

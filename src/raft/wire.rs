@@ -8,12 +8,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
+use quorate_domain::generation::Generation;
+use quorate_domain::level::Level;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::types::Peer;
-use crate::domain::generation::Generation;
-use crate::domain::level::Level;
+use crate::types::Peer;
 
 /// Bound of one message in bytes, for both sides.
 pub const MESSAGE_BYTES_MAX: usize = 8 << 20;
@@ -195,7 +195,7 @@ pub struct HelloReply {
     pub writes: bool,
     /// The newest entry that it knows to be committed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub committed: Option<super::types::LogId>,
+    pub committed: Option<crate::types::LogId>,
 }
 
 /// Where a piece belongs in a snapshot.

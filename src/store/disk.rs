@@ -4,15 +4,13 @@
 //! while the operator makes room. Everything here waits for the disk: call it where that holds up
 //! nothing.
 
-use std::fs;
-use std::io;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use nix::fcntl::posix_fallocate;
-
-use crate::disk::space;
-use crate::domain::space::{Level, Space};
+use quorate_host::disk::space;
+use quorate_types::space::{Level, Space};
 
 const MIB: u64 = 1 << 20;
 /// Size of the reserve: some snapshots, and the log that is kept after them.

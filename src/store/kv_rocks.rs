@@ -9,11 +9,13 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 
-use rocksdb::{BlockBasedOptions, Cache, DB, DBCompressionType, DBRawIterator, LogLevel};
-use rocksdb::{DBRecoveryMode, ErrorKind, Options, ReadOptions, WriteBatch, WriteOptions};
+use quorate_raft::kv::{Batch, Done, Error, KvEngine, Pair, Space, Visit, Write};
+use rocksdb::{
+    BlockBasedOptions, Cache, DB, DBCompressionType, DBRawIterator, DBRecoveryMode, ErrorKind,
+    LogLevel, Options, ReadOptions, WriteBatch, WriteOptions,
+};
 
-use super::kv::{Batch, Done, Error, KvEngine, Pair, Space, Visit, Write};
-use super::wal_check;
+use crate::wal_check;
 
 /// Size of a memtable. Two of them live at a time; the state of the Raft group is a few megabytes,
 /// and the whole daemon is to stay below 40 MB of memory.

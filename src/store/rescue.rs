@@ -26,8 +26,8 @@ mod tests;
 pub use lock::{LockError, lock};
 pub use sealed::SealError;
 
-use crate::domain::generation::Generation;
-use crate::domain::types::WallMillis;
+use quorate_domain::generation::Generation;
+use quorate_types::WallMillis;
 
 /// The generation that follows `last`: the time in seconds, so that two recoveries by mistake are
 /// never of one number, and the later one wins; never less than one more.

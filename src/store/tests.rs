@@ -5,8 +5,9 @@ use std::sync::mpsc::{Receiver, channel};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use super::kv::{Batch, Error, KvEngine, Space};
-use super::kv_mem::KvMem;
+use quorate_raft::kv::{Batch, Error, KvEngine, Space};
+use quorate_raft::kv_mem::KvMem;
+
 use super::kv_rocks::KvRocks;
 
 const WAIT_MAX: Duration = Duration::from_secs(30);

@@ -14,7 +14,7 @@ use std::fs::{self, OpenOptions};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use super::kv::Error;
+use quorate_raft::kv::Error;
 
 const BLOCK_BYTES: usize = 32 << 10;
 /// Checksum (4), length (2), type (1).
@@ -103,7 +103,7 @@ fn valid(rest: &[u8]) -> Option<(usize, u8)> {
 
 /// Checks the content of one log file. Gives where a torn write begins that RocksDB would take for
 /// damage.
-pub(crate) fn check(file: &[u8]) -> Result<Option<usize>, String> {
+pub fn check(file: &[u8]) -> Result<Option<usize>, String> {
     // Where a record began whose last fragment has not come yet.
     let mut begun = None;
     for (number, block) in file.chunks(BLOCK_BYTES).enumerate() {

@@ -2,6 +2,10 @@
 //!
 //! Owns names, numbers and positions. Imports nothing but `std`, `serde` and `thiserror`.
 
+pub mod calendar;
+pub mod shown;
+pub mod space;
+
 use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;

@@ -1,14 +1,14 @@
 //! What a running server shows of itself, as plain values.
 //!
 //! Owns their types alone: the steps of a change of leadership judge by them, whether PostgreSQL is a
-//! real one ([`super::status`] asks it) or a simulated one. What others are told can be serialised,
+//! real one ([`quorate_postgres::status`] asks it) or a simulated one. What others are told can be serialised,
 //! since a simulated network carries bytes.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::domain::types::{Lsn, SystemId, Timeline};
+use crate::{Lsn, SystemId, Timeline};
 
 /// `application_name` of a copy's connections, and its label. No member can have this name, so a copy
 /// never counts as a synchronous standby.

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use super::SOON;
+use crate::SOON;
 
 /// A browser with one page.
 pub struct Browser {

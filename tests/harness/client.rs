@@ -7,10 +7,10 @@ use std::time::Duration;
 use tokio_postgres::config::TargetSessionAttrs;
 use tokio_postgres::{AsyncMessage, Client, Config, NoTls, SimpleQueryMessage};
 
-use super::SOON;
-use super::address::SQL_PORT;
-use super::config::SUPERUSER_PASSWORD;
-use super::node::Node;
+use crate::SOON;
+use crate::address::SQL_PORT;
+use crate::config::SUPERUSER_PASSWORD;
+use crate::node::Node;
 
 /// An ordinary user.
 pub const APP_USER: &str = "app";

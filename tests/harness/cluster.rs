@@ -6,17 +6,17 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::address::{Loopback, Turn};
-use super::client::{self, APP_PASSWORD, APP_USER, Conn, Endpoint};
-use super::config::{self, CLUSTER, Options};
-use super::journal::Journal;
-use super::net::PrivateNetwork;
-use super::node::Node;
-use super::oracle::{self, Verdict};
-use super::reaper::Reaper;
-use super::status::Status;
-use super::writer::{Mode, TABLE, Writer};
-use super::{HEAL, SOON, hactl_bin, process, until};
+use crate::address::{Loopback, Turn};
+use crate::client::{self, APP_PASSWORD, APP_USER, Conn, Endpoint};
+use crate::config::{self, CLUSTER, Options};
+use crate::journal::Journal;
+use crate::net::PrivateNetwork;
+use crate::node::Node;
+use crate::oracle::{self, Verdict};
+use crate::reaper::Reaper;
+use crate::status::Status;
+use crate::writer::{Mode, TABLE, Writer};
+use crate::{HEAL, SOON, hactl_bin, process, until};
 
 /// Where the nodes are.
 enum Network {
@@ -175,7 +175,7 @@ impl Cluster {
         command.env("HACTL_ENDPOINTS", endpoints.join(",")).env("XDG_CONFIG_HOME", "/nonexistent");
         command.stdin(Stdio::null());
         if self.nodes.iter().any(|node| node.isolated) {
-            super::isolation::isolate(&mut command, Some(&self.dir));
+            crate::isolation::isolate(&mut command, Some(&self.dir));
         }
         command
     }
@@ -261,7 +261,7 @@ impl Cluster {
         let begun = Instant::now();
         let mut why = String::from("nobody answers");
         loop {
-            let undisturbed = super::disturbance::elapsed();
+            let undisturbed = crate::disturbance::elapsed();
             if let Some(status) = self.status().await {
                 let stale = || status.report_older_than(undisturbed);
                 match status.unhealthy(self.members).or_else(stale) {

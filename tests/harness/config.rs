@@ -5,7 +5,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use super::address::{API_PORT, SQL_PORT};
+use crate::address::{API_PORT, SQL_PORT};
 
 /// Name of the cluster.
 pub const CLUSTER: &str = "main";
@@ -198,7 +198,7 @@ log_line_prefix = "%m [%p] "
         options.parameters.join("\n"),
     );
     if i < count {
-        let bin_dir = super::given_bin_dir().map(|dir| format!("bin_dir = \"{}\"", dir.display()));
+        let bin_dir = crate::given_bin_dir().map(|dir| format!("bin_dir = \"{}\"", dir.display()));
         let _ = write!(
             out,
             r#"

@@ -26,9 +26,8 @@ mod net;
 mod node;
 pub mod operator;
 mod oracle;
-mod port;
 pub mod process;
-mod reaper;
+pub mod reaper;
 pub mod register;
 pub mod restored;
 mod status;
@@ -52,8 +51,8 @@ pub use lists::Lists;
 pub use net::PrivateNetwork;
 pub use node::Node;
 pub use oracle::Verdict;
-pub use port::free_port;
 pub use process::Proc;
+pub use quorate_testkit::port::free_port;
 pub use status::{MemberStatus, Status};
 pub use tree::Tree;
 pub use writer::{Mode, Writer};
@@ -67,13 +66,13 @@ pub const SOON: Duration = Duration::from_secs(30);
 /// The daemon that is tested: `HANODE_BIN` where it is set, else the one that was built.
 pub fn hanode_bin() -> &'static str {
     static PATH: OnceLock<String> = OnceLock::new();
-    PATH.get_or_init(|| program("HANODE_BIN", option_env!("CARGO_BIN_EXE_hanode")))
+    PATH.get_or_init(|| program("HANODE_BIN", "hanode"))
 }
 
 /// The tool that is tested: `HACTL_BIN` where it is set, else the one that was built.
 pub fn hactl_bin() -> &'static str {
     static PATH: OnceLock<String> = OnceLock::new();
-    PATH.get_or_init(|| program("HACTL_BIN", option_env!("CARGO_BIN_EXE_hactl")))
+    PATH.get_or_init(|| program("HACTL_BIN", "hactl"))
 }
 
 /// The directory of the programs of PostgreSQL that are tested, where `PGBIN` names one: any other
@@ -93,12 +92,9 @@ pub fn postgres_program(name: &str) -> PathBuf {
     given_bin_dir().unwrap_or_else(newest).join(name)
 }
 
-fn program(variable: &str, built: Option<&str>) -> String {
-    match (std::env::var(variable), built) {
-        (Ok(path), _) => path,
-        (Err(_), Some(path)) => path.to_owned(),
-        (Err(_), None) => panic!("set {variable} to the program that is to be tested"),
-    }
+fn program(variable: &str, name: &str) -> String {
+    let built = |_| quorate_testkit::build_dir().join(name).display().to_string();
+    std::env::var(variable).unwrap_or_else(built)
 }
 
 /// Asks again and again until the answer is there; panics with `what` after `limit`.

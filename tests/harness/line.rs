@@ -9,12 +9,13 @@ use std::io::{ErrorKind, Read as _, Write as _};
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use super::nemesis::Draw;
-use super::net::{ip, rejoin};
+use crate::nemesis::Draw;
+use crate::net::{ip, rejoin};
 
 /// Longer than any frame: the kernel cuts larger ones up for such a device.
 const FRAME_MAX: usize = 4096;

@@ -9,9 +9,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use super::client::{APP_USER, Conn, Endpoint, application};
-use super::cluster::Cluster;
-use super::nemesis::Draw;
+use crate::client::{APP_USER, Conn, Endpoint, application};
+use crate::cluster::Cluster;
+use crate::nemesis::Draw;
 
 /// How often a client begins a transaction.
 const EVERY: Duration = Duration::from_millis(50);

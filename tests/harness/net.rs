@@ -30,7 +30,7 @@ impl PrivateNetwork {
         let thread = std::thread::spawn(move || {
             let network = match PrivateNetwork::enter(count) {
                 Ok(network) => network,
-                Err(why) => quorate_skip::skip!("cannot create network namespaces: {why}"),
+                Err(why) => quorate_testkit::skip!("cannot create network namespaces: {why}"),
             };
             let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
             runtime.expect("a runtime").block_on(test(network));

@@ -7,16 +7,15 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use quorate::config::{Config, Secret};
-use quorate::net::Identity;
-use quorate::node;
+use quorate_config::{Config, Secret};
+use quorate_net::Identity;
 
-use super::address::{API_PORT, SQL_PORT};
-use super::client::Endpoint;
-use super::config::{self, CLUSTER};
-use super::process::Proc;
-use super::tree::Tree;
-use super::{SOON, hanode_bin, until_seen};
+use crate::address::{API_PORT, SQL_PORT};
+use crate::client::Endpoint;
+use crate::config::{self, CLUSTER};
+use crate::process::Proc;
+use crate::tree::Tree;
+use crate::{SOON, hanode_bin, until_seen};
 
 /// Gives a process another time of day: a library of Debian's package `libfaketime`.
 #[cfg(target_arch = "x86_64")]
@@ -99,7 +98,7 @@ impl Node {
     pub fn identity(&self) -> Identity {
         let config = Config::load(&self.config()).expect("a configuration");
         let secret = Secret::load(&config.secret_file).expect("a secret");
-        node::identity(&config.control_plane, &self.name, &secret).expect("an identity")
+        quorate_node::identity(&config.control_plane, &self.name, &secret).expect("an identity")
     }
 
     /// Directory of PostgreSQL's Unix socket.
@@ -193,7 +192,7 @@ impl Node {
             command.env("FAKETIME_DONT_FAKE_MONOTONIC", "1").env("FAKETIME_CACHE_DURATION", "1");
         }
         if self.isolated {
-            super::isolation::isolate(&mut command, Some(&self.root));
+            crate::isolation::isolate(&mut command, Some(&self.root));
         }
         let namespace = self.namespace;
         // SAFETY: setsid and setns are async-signal-safe, and the descriptor is open in the child.
@@ -224,7 +223,7 @@ impl Node {
         let err = log.try_clone().expect("a descriptor");
         command.stdout(log).stderr(err);
         *child = Some(command.spawn().unwrap_or_else(|e| panic!("{}: {e}", hanode_bin())));
-        super::disturbance::record();
+        crate::disturbance::record();
     }
 
     /// The daemon; it has to run.
@@ -237,7 +236,7 @@ impl Node {
     /// Its process for backups, if that runs.
     pub fn keeper(&self) -> Option<Proc> {
         let daemon = Some(self.daemon().pid());
-        super::process::all()
+        crate::process::all()
             .into_iter()
             .find(|p| p.parent() == daemon && p.title().contains("backup"))
     }

@@ -6,9 +6,9 @@ use std::process::Output;
 
 use serde_json::Value;
 
-use super::cluster::Cluster;
-use super::node::Node;
-use super::{HEAL, until};
+use crate::cluster::Cluster;
+use crate::node::Node;
+use crate::{HEAL, until};
 
 /// The nodes, once the leader answers.
 pub async fn nodes(cluster: &Cluster) -> Vec<Value> {

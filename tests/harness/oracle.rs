@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use super::client::{self, Conn};
-use super::cluster::Cluster;
-use super::journal::Outcome;
-use super::{HEAL, until};
+use crate::client::{self, Conn};
+use crate::cluster::Cluster;
+use crate::journal::Outcome;
+use crate::{HEAL, until};
 
 /// What was found right.
 #[derive(Debug, Clone)]

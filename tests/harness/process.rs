@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::{SOON, until_seen};
+use crate::{SOON, until_seen};
 
 /// A process. Its start tells it from a later one with the same number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -67,7 +67,7 @@ impl Proc {
         if self.state().is_some() {
             // SAFETY: integers only.
             unsafe { libc::kill(self.pid, signal) };
-            super::disturbance::record();
+            crate::disturbance::record();
         }
     }
 
@@ -125,7 +125,7 @@ pub fn of_directory(dir: &Path) -> Vec<Proc> {
         let cwd = fs::read_link(format!("/proc/{}/cwd", p.pid)).unwrap_or_default();
         p.is_alive()
             && (cwd.starts_with(dir) || title.contains(&*named))
-            && !title.contains(super::reaper::MARK)
+            && !title.contains(crate::reaper::MARK)
     };
     let ours = std::process::id() as i32;
     all().into_iter().filter(|p| p.pid != ours).filter(is_ours).collect()

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use quorate::client::{Client, Connection, Error};
-use quorate::pb::v1;
+use quorate_client::{Client, Connection, Error};
+use quorate_pb::v1;
 use tokio::task::JoinHandle;
 
-use super::{CLUSTER, Cluster, Node};
+use crate::{CLUSTER, Cluster, Node};
 
 /// Values are windows of about ten minutes for counting crashes, which changes nothing that matters.
 const FIRST: u64 = 600_000;

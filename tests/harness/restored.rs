@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use super::client::Conn;
-use super::cluster::{Cluster, Hactl};
-use super::isolation::isolate;
-use super::journal::Outcome;
-use super::{HEAL, config, hactl_bin, postgres_program, until};
+use crate::client::Conn;
+use crate::cluster::{Cluster, Hactl};
+use crate::isolation::isolate;
+use crate::journal::Outcome;
+use crate::{HEAL, config, hactl_bin, postgres_program, until};
 
 /// Row count and content hash of every user table, on one line. The agent's own table changes at any time.
 pub const CHECKSUMS: &str = "SELECT string_agg(name || '=' || (xpath('//sum/text()', query_to_xml(format(\
@@ -92,7 +92,7 @@ pub fn command_elsewhere(program: &str) -> Command {
 pub async fn hactl_elsewhere(arguments: &[&str]) -> Hactl {
     let mut command = command_elsewhere(hactl_bin());
     command.args(arguments);
-    if let Some(dir) = super::given_bin_dir().filter(|_| arguments.first() == Some(&"restore")) {
+    if let Some(dir) = crate::given_bin_dir().filter(|_| arguments.first() == Some(&"restore")) {
         command.arg("--bin-dir").arg(dir);
     }
     let output = tokio::task::spawn_blocking(move || command.output().expect("hactl"));

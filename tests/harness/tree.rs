@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use super::process::{self, Proc};
-use super::{SOON, until_seen};
+use crate::process::{self, Proc};
+use crate::{SOON, until_seen};
 
 /// One life of a guard with what runs under it.
 #[derive(Debug, Clone)]

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use super::client::{Conn, Endpoint, application};
-use super::journal::{Entry, Journal, Outcome};
+use crate::client::{Conn, Endpoint, application};
+use crate::journal::{Entry, Journal, Outcome};
 
 /// How a writer connects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -5,6 +5,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_api::*;
+use quorate_client::Client;
+use quorate_domain::event::{Event, EventKind};
+use quorate_domain::level::Level;
+use quorate_domain::state::Outcome;
+use quorate_domain::view::View;
+use quorate_pb::v1::control_plane_client::ControlPlaneClient;
+use quorate_pb::{details, v1};
+use quorate_types::{Epoch, WallMillis};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
@@ -14,15 +23,6 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
 use crate::fake_node::{Fake, Proposals, Served, main_cluster, member};
-use quorate::api::*;
-use quorate::client::{self, Client};
-use quorate::domain::event::{Event, EventKind};
-use quorate::domain::level::Level;
-use quorate::domain::state::Outcome;
-use quorate::domain::types::{Epoch, WallMillis};
-use quorate::pb::v1::control_plane_client::ControlPlaneClient;
-use quorate::pb::{details, v1};
-use quorate::view::View;
 
 /// Longest wait for anything in a test.
 const LIMIT: Duration = Duration::from_secs(20);
@@ -271,7 +271,7 @@ async fn checks_have_begun(fake: &Fake) {
 
 /// Sets whether the primary's report lists `b` as streaming. Either way, `b` streamed just now.
 fn primary_sees_b_streaming(fake: &Fake, streaming: bool) {
-    use quorate::domain::observation::Condition;
+    use quorate_domain::observation::Condition;
     fake.learn(|view| {
         let now = view.now;
         let clusters = Arc::make_mut(&mut view.clusters);
@@ -302,7 +302,7 @@ async fn a_switchover_waits_for_a_standby_that_is_reconnecting() {
 
 #[tokio::test]
 async fn a_switchover_waits_for_a_standby_whose_agent_restarted() {
-    use quorate::domain::observation::Condition;
+    use quorate_domain::observation::Condition;
     let served = Served::new(Fake::leader()).await;
     let mut api = api(&served).await;
     let swap_condition_of_b = |condition: &mut Condition| {
@@ -377,14 +377,14 @@ async fn checks_stand_before_the_proposal_and_rejections_after_it() {
 }
 
 fn finish(fake: &Fake, outcome: Outcome) {
-    use quorate::domain::Command;
-    use quorate::domain::command::Change;
+    use quorate_domain::Command;
+    use quorate_domain::command::Change;
     let operation = fake.cluster().operation.unwrap().id;
     let change = Change::FinishOperation { operation, outcome };
     let command = Command { cluster: main_cluster(), at: WallMillis(9), change };
-    let mut state = quorate::domain::ControlState::clone(&fake.view().state);
-    let position = quorate::domain::apply::Position { term: 7, index: 9 };
-    quorate::domain::apply(&mut state, position, &command);
+    let mut state = quorate_domain::ControlState::clone(&fake.view().state);
+    let position = quorate_domain::apply::Position { term: 7, index: 9 };
+    quorate_domain::apply(&mut state, position, &command);
     fake.change(|c| *c = (*state.clusters[&main_cluster()]).clone());
 }
 
@@ -639,7 +639,7 @@ async fn a_server_that_knows_no_requests_is_not_asked_twice() {
     old.fake.learn(|view| Arc::make_mut(&mut view.state).level = Level::FIRST);
     let mut client = Client::new(&[cut_once(&old).await], LIMIT).unwrap();
     let unclear = within(client.switchover(to("b"))).await;
-    assert!(matches!(unclear, Err(client::Error::UnknownOutcome { .. })), "{unclear:?}");
+    assert!(matches!(unclear, Err(quorate_client::Error::UnknownOutcome { .. })), "{unclear:?}");
     assert_eq!(old.fake.cluster().next_operation, 2);
     assert!(old.fake.cluster().requests.is_empty(), "older controllers could not read it");
 }
@@ -673,12 +673,14 @@ async fn the_client_says_where_there_is_no_leader_and_passes_refusals_on() {
     let lone = Served::new(Fake::follower_of(None)).await;
     let short = Duration::from_secs(2);
     let mut client = Client::new(&[lone.address.to_string()], short).unwrap();
-    assert!(matches!(within(client.status("")).await, Err(client::Error::NoLeader(_))));
+    assert!(matches!(within(client.status("")).await, Err(quorate_client::Error::NoLeader(_))));
     assert!(!client.status_of_any("").await.unwrap().from_leader);
 
     let leader = Served::new(Fake::leader()).await;
     let endpoints = [lone.address.to_string(), leader.address.to_string()];
     let mut client = Client::new(&endpoints, LIMIT).unwrap();
-    let Err(client::Error::Refused(refusal)) = client.switchover(to("a")).await else { panic!() };
+    let Err(quorate_client::Error::Refused(refusal)) = client.switchover(to("a")).await else {
+        panic!()
+    };
     assert_eq!(refusal.infos[0].rule, "switchover.target-is-standby");
 }

@@ -2,17 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-#[allow(dead_code)]
-#[path = "../../benches/common/figures.rs"]
-mod figures;
-#[allow(dead_code)]
-#[path = "../../benches/compare/outcome.rs"]
-mod outcome;
-#[path = "../../benches/compare/plot.rs"]
-mod plot;
-
-use figures::Series;
-use outcome::{Outcome, Written, table, two_writers};
+use quorate_bench::outcome::{Outcome, Written, table, two_writers};
 
 #[test]
 #[allow(clippy::disallowed_methods)]
@@ -69,7 +59,7 @@ fn the_table_has_medians_ranges_and_harm() {
 
 #[test]
 fn the_picture_has_the_same_figures_as_text() {
-    let svg = plot::svg(&outcomes(), &SUBJECTS, &FAULTS);
+    let svg = quorate_bench::plot::svg(&outcomes(), &SUBJECTS, &FAULTS);
     for text in ["A &amp; B", "0.30 s", "26.0 s", "7 rows lost", "did not come back"] {
         assert!(svg.contains(&format!(">{text}</text>")), "{text}: {svg}");
     }

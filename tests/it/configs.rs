@@ -3,8 +3,8 @@
 
 use std::path::{Path, PathBuf};
 
-use quorate::config::{Config, Role};
-use quorate::domain::state::{ClusterSpec, SynchronousMode};
+use quorate_config::{Config, Role};
+use quorate_domain::state::{ClusterSpec, SynchronousMode};
 
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("cluster-configs")

@@ -5,12 +5,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::pending;
-use quorate::clock::BootClock;
-use quorate::controller;
-use quorate::net::{self, DialOptions, Identity, Keys, OwnCertificate, Place, Seed};
-use quorate::raft::AsyncRuntime;
-use quorate::raft::runtime::BootRuntime;
-use quorate::session::{self, Transport as _, wire};
+use quorate_agent_rpc::{Transport as _, wire};
+use quorate_host::boot_runtime::BootRuntime;
+use quorate_host::clock::BootClock;
+use quorate_net::{DialOptions, Identity, Keys, OwnCertificate, Place, Seed};
+use quorate_raft::AsyncRuntime;
 use rcgen::{CertificateParams, KeyPair};
 use rustls::{ClientConfig, RootCertStore};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -18,7 +17,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsConnector;
 use tonic::service::Routes;
 
-use super::raft_group::{Rt, run};
+use crate::raft_group::{Rt, run};
 
 const TOKEN: &str = "a-token-that-nobody-may-read";
 /// What a plain connection between nodes begins with.
@@ -49,18 +48,20 @@ fn new() -> Identity {
 
 /// A node that answers others, and takes no part in a group.
 async fn node(identity: &Identity) -> String {
-    let listener = net::bind("127.0.0.1:0").await.unwrap();
+    let listener = quorate_net::bind("127.0.0.1:0").await.unwrap();
     let address = listener.address.to_string();
-    let agents = Place::<controller::Service<BootRuntime, BootClock>>::default();
-    let services = Routes::new(controller::grpc::server(agents, None));
-    drop(Rt::spawn(net::serve(listener, services, identity.clone(), pending())));
+    let agents =
+        Place::<quorate_controller::Service<quorate_raft::Handle<BootRuntime>, BootClock>>::default(
+        );
+    let services = Routes::new(quorate_node::rpc::agent_server::server(agents, None));
+    drop(Rt::spawn(quorate_net::serve(listener, services, identity.clone(), pending())));
     address
 }
 
 /// What `caller` is told by the node at `address`.
 async fn asks(caller: &Identity, address: &str) -> Result<(), String> {
     let options = DialOptions { connect_timeout: PATIENCE, ..DialOptions::default() };
-    let transport = session::grpc::GrpcTransport::new(caller.clone(), options);
+    let transport = quorate_node::rpc::agent_client::GrpcTransport::new(caller.clone(), options);
     match transport.call(address, wire::Method::Poll, Vec::new(), PATIENCE).await {
         Err(wire::TransportError::Unreachable(why)) if why.contains("takes no part") => Ok(()),
         Err(wire::TransportError::Refused(why)) => Err(why),
@@ -145,7 +146,7 @@ fn a_new_secret_comes_in_node_by_node() {
         here.protection().require(true);
         // One that stands: it goes on while what is shown changes.
         let options = DialOptions { connect_timeout: PATIENCE, ..DialOptions::default() };
-        let standing = session::grpc::GrpcTransport::new(here.clone(), options);
+        let standing = quorate_node::rpc::agent_client::GrpcTransport::new(here.clone(), options);
         let ask = || async {
             let asked = standing.call(&address, wire::Method::Poll, Vec::new(), PATIENCE).await;
             matches!(asked, Err(wire::TransportError::Unreachable(why)) if why.contains("no part"))

@@ -7,12 +7,12 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
+use quorate_domain::event::{Event, EventKind};
+use quorate_domain::observation::Fencing;
+use quorate_types::{Epoch, WallMillis};
 use serde_json::Value;
 
 use crate::fake_node::{Fake, Served, main_cluster, member};
-use quorate::domain::event::{Event, EventKind};
-use quorate::domain::observation::Fencing;
-use quorate::domain::types::{Epoch, WallMillis};
 
 /// Longest wait for a line.
 const LIMIT: Duration = Duration::from_secs(20);

@@ -8,26 +8,25 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tokio::sync::watch;
-
-use quorate::api::*;
-use quorate::domain::apply::Position;
-use quorate::domain::event::{Event, EventKind};
-use quorate::domain::level::Level;
-use quorate::domain::lineage::Lineage;
-use quorate::domain::observation::{
+use quorate_api::*;
+use quorate_domain::event::{Event, EventKind};
+use quorate_domain::level::Level;
+use quorate_domain::lineage::Lineage;
+use quorate_domain::observation::{
     Condition, Data, Fencing, Observations, PrimaryView, Progress, Report, Sequence,
     StandbyProgress, StandbyView,
 };
-use quorate::domain::plan::Finding;
-use quorate::domain::state::{ClusterSpec, ClusterState, Member, Phase, Stage, Tenure};
-use quorate::domain::sync::SyncConfig;
-use quorate::domain::types::{
+use quorate_domain::plan::Finding;
+use quorate_domain::state::{ClusterSpec, ClusterState, Member, Phase, Stage, Tenure};
+use quorate_domain::sync::SyncConfig;
+use quorate_domain::view::{ClusterView, Controller, Leadership, View};
+use quorate_domain::{Command, ControlState, Reply};
+use quorate_domain::{Position, apply};
+use quorate_net::Identity;
+use quorate_types::{
     BootTime, ClusterName, Epoch, GuardId, Lsn, MemberName, NodeName, SystemId, WallMillis,
 };
-use quorate::domain::{Command, ControlState, Reply, apply};
-use quorate::net::{self, Identity};
-use quorate::view::{ClusterView, Controller, Leadership, View};
+use tokio::sync::watch;
 
 pub fn main_cluster() -> ClusterName {
     ClusterName::new("main").unwrap()
@@ -49,7 +48,7 @@ pub enum Proposals {
 }
 
 pub struct Fake {
-    view: quorate::watch::Sender<Arc<View>>,
+    view: quorate_host::watch::Sender<Arc<View>>,
     pub proposals: Mutex<Proposals>,
     pub barriers: Mutex<u64>,
 }
@@ -65,7 +64,7 @@ impl Fake {
     fn new(name: &str, leadership: Leadership) -> Arc<Fake> {
         let view = View { node: name.to_owned(), leadership, ..view() };
         Arc::new(Fake {
-            view: quorate::watch::Sender::new(Arc::new(view)),
+            view: quorate_host::watch::Sender::new(Arc::new(view)),
             proposals: Mutex::new(Proposals::Apply),
             barriers: Mutex::new(0),
         })
@@ -104,7 +103,7 @@ impl Fake {
 
 #[tonic::async_trait]
 impl Source for Fake {
-    fn follow(&self) -> quorate::watch::Receiver<Arc<View>> {
+    fn follow(&self) -> quorate_host::watch::Receiver<Arc<View>> {
         self.view.subscribe()
     }
     async fn propose(&self, command: Command) -> Result<Reply, ProposeError> {
@@ -285,7 +284,7 @@ pub struct Served {
 
 impl Served {
     pub async fn new(fake: Arc<Fake>) -> Served {
-        let listener = net::bind("127.0.0.1:0").await.unwrap();
+        let listener = quorate_net::bind("127.0.0.1:0").await.unwrap();
         let address = listener.address;
         let shutdown = watch::Sender::new(false);
         let routes = routes(fake.clone(), shutdown.subscribe()).unwrap();
@@ -293,7 +292,7 @@ impl Served {
         let mut stop = shutdown.subscribe();
         let task = tokio::spawn(async move {
             let ended = async move { drop(stop.wait_for(|s| *s).await) };
-            net::serve(listener, routes, identity, ended).await.unwrap();
+            quorate_net::serve(listener, routes, identity, ended).await.unwrap();
         });
         Served { fake, address, shutdown, task }
     }

@@ -6,9 +6,10 @@
 use std::net::TcpListener;
 use std::process::{Command, Output, Stdio};
 
+use quorate_domain::state::{FinishedOperation, Outcome};
+use quorate_types::WallMillis;
+
 use crate::fake_node::{Fake, Served, member};
-use quorate::domain::state::{FinishedOperation, Outcome};
-use quorate::domain::types::WallMillis;
 
 /// `hactl` with a clean environment; standard input is no terminal.
 fn hactl(args: &[&str]) -> Command {
@@ -196,7 +197,7 @@ async fn without_a_majority_the_time_for_an_answer_is_not_waited_out() {
 async fn a_switchover_is_followed_to_its_end() {
     let leader = Served::new(Fake::leader()).await;
     let fake = leader.fake.clone();
-    let mut view = quorate::api::Source::follow(fake.as_ref());
+    let mut view = quorate_api::Source::follow(fake.as_ref());
     let ending = tokio::spawn(async move {
         let begun = view.wait_for(|v| v.state.clusters.values().any(|c| c.operation.is_some()));
         drop(begun.await.unwrap());

@@ -26,5 +26,4 @@ mod raft_reverted;
 mod raft_store;
 mod redial;
 mod released;
-mod support;
 mod terminal;

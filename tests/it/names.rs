@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
-use quorate::{net, resolver};
+use quorate_host::resolver;
 
 /// Where the child finds the state of its node.
 const CHILD: &str = "QUORATE_TEST_NAMES";
@@ -24,7 +24,7 @@ fn known_names_lead_somewhere_while_the_resolver_is_away() {
         return child(Path::new(&dir));
     }
     if !nix::unistd::geteuid().is_root() {
-        quorate_skip::skip!("a mount namespace needs root");
+        quorate_testkit::skip!("a mount namespace needs root");
     }
     let temporary = tempfile::tempdir().unwrap();
     let at = |name: &str| temporary.path().join(name);
@@ -58,7 +58,7 @@ fn child(dir: &Path) {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         resolver::keep(dir);
-        let listener = net::bind("db.test:0").await.unwrap();
+        let listener = quorate_net::bind("db.test:0").await.unwrap();
         let address = format!("db.test:{}", listener.address.port());
         let reached = async {
             let all = resolver::sockets(&address).await?;

@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::support::Turn;
+use quorate_harness::Turn;
 
 /// Runs a script. A failure names the last step and the failed check, because a CI summary may
 /// keep only the panic message.
@@ -26,7 +26,7 @@ fn run(command: &mut Command) {
 fn installed_upgraded_and_purged_without_an_outage() {
     // SAFETY: it only reads.
     if unsafe { libc::geteuid() } != 0 {
-        quorate_skip::skip!("installing a package needs root");
+        quorate_testkit::skip!("installing a package needs root");
     }
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let programs = Path::new(env!("CARGO_BIN_EXE_hanode")).parent().expect("a directory");

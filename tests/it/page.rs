@@ -7,20 +7,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
-use quorate::api::Within;
-use quorate::domain::access::{Key, Role};
-use quorate::domain::state::Paused;
-use quorate::domain::types::{ClusterName, Epoch, KeyName, WallMillis};
-use quorate::node::page::Pages;
-use quorate::view::Controller;
+use quorate_api::Within;
+use quorate_domain::access::{Key, Role};
+use quorate_domain::state::Paused;
+use quorate_domain::view::Controller;
+use quorate_harness::{Browser, Loopback, SOON};
 use quorate_http::page::Page;
 use quorate_http::{Answer, Asked, Caller, Port};
+use quorate_node::page::Pages;
+use quorate_types::{ClusterName, Epoch, KeyName, WallMillis};
 use sha2::{Digest as _, Sha256};
 use tokio::net::TcpListener;
 use tokio_stream::wrappers::TcpListenerStream;
 
 use crate::fake_node::{Fake, main_cluster};
-use crate::support::{Browser, Loopback, SOON};
 
 const PORT: u16 = 8008;
 
@@ -55,7 +55,7 @@ impl Site {
         let listener = runtime.block_on(TcpListener::bind((host, PORT))).unwrap();
         let shutdown = tokio::sync::watch::Sender::new(false);
         let within = Within::new(fake.clone(), shutdown.subscribe(), 0);
-        let pages = Pages::new(within, quorate::api::Source::follow(&**fake), false);
+        let pages = Pages::new(within, quorate_api::Source::follow(&**fake), false);
         let port = Port { number: PORT, of_node: true, ..Port::default() };
         let page = Page::new(Arc::new(pages), port);
         let answer = |_: &Asked| Answer { status: 503, kind: "text/plain", body: String::new() };

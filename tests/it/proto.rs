@@ -16,7 +16,7 @@ fn is_item(path: &[i32]) -> bool {
 
 #[test]
 fn everything_is_documented() {
-    let set = FileDescriptorSet::decode(quorate::pb::DESCRIPTORS).expect("descriptors");
+    let set = FileDescriptorSet::decode(quorate_pb::DESCRIPTORS).expect("descriptors");
     let mut undocumented = Vec::new();
     let mut items = 0;
     for file in set.file.iter().filter(|f| f.package().starts_with("quorate.")) {

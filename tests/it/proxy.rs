@@ -11,10 +11,10 @@ use std::fs;
 use std::process::{Child, Command, Stdio};
 use std::time::Instant;
 
-use crate::support::config::{
+use quorate_harness::config::{
     AUTO_PORT as AUTO, POOL_PORT as POOL, RO_PORT as RO, RW_PORT as RW, proxy_section,
 };
-use crate::support::{
+use quorate_harness::{
     APP_PASSWORD, APP_USER, Cluster, Conn, Endpoint, HEAL, Mode, Node, Options, Outcome, Proc,
     SOON, Writer, application, postgres_program, process, put, restart_timing, until, until_seen,
 };

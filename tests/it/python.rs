@@ -5,7 +5,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use crate::support::{Cluster, HEAL, Options, until};
+use quorate_harness::{Cluster, HEAL, Options, until};
 
 /// Runs an example against a node: exit code, standard output, standard error.
 async fn example(endpoint: &str, args: &str) -> (Option<i32>, String, String) {

@@ -8,18 +8,18 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate::clock::BootClock;
-use quorate::domain::command::Change;
-use quorate::domain::state::ClusterSpec;
-use quorate::domain::types::{ClusterName, MemberName, WallMillis};
-use quorate::domain::{Command, Reply};
-use quorate::raft::kv_rocks::KvRocks;
-use quorate::raft::runtime::BootRuntime;
-use quorate::raft::{
-    self, Disk, FatalReason, Handle, Method, Options, Peer, ProposeError, Transport, TransportError,
+use quorate_domain::command::Change;
+use quorate_domain::state::ClusterSpec;
+use quorate_domain::{Command, Reply};
+use quorate_harness::{SOON, SmallDisk, until_seen};
+use quorate_host::boot_runtime::BootRuntime;
+use quorate_host::clock::BootClock;
+use quorate_raft::{
+    FatalReason, Handle, Method, Options, Peer, ProposeError, Transport, TransportError,
 };
-
-use crate::support::{SOON, SmallDisk, until_seen};
+use quorate_store::Disk;
+use quorate_store::kv_rocks::KvRocks;
+use quorate_types::{ClusterName, MemberName, WallMillis};
 
 type Rt = BootRuntime;
 
@@ -44,7 +44,7 @@ async fn open(disk: &Disk) -> (Arc<KvRocks>, Handle<Rt>) {
     let options = Options::new(1, BTreeMap::from([(1, peer)]), "full");
     let clock = Arc::new(BootClock);
     let starting =
-        raft::open::<Rt, _>(options, engine.clone(), Alone, clock).await.expect("it opens");
+        quorate_raft::open::<Rt, _>(options, engine.clone(), Alone, clock).await.expect("it opens");
     let handle = starting.start().await.expect("it starts");
     let role = handle.role();
     until_seen("it leads", SOON, || role.get().established.then_some(())).await;
@@ -62,7 +62,7 @@ fn command(number: usize) -> Command {
 async fn a_full_store_is_opened_anew() {
     let dir = tempfile::tempdir().expect("a directory");
     let Some(small) = SmallDisk::mount(&dir.path().join("raft"), 60) else {
-        quorate_skip::skip!("cannot mount a file system");
+        quorate_testkit::skip!("cannot mount a file system");
     };
     let disk = Disk::new(&dir.path().join("raft"));
     let mut acknowledged = Vec::new();

@@ -8,23 +8,23 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::pending;
-use quorate::clock::BootClock;
-use quorate::domain::command::Change;
-use quorate::domain::nodes::Step;
-use quorate::domain::state::ClusterSpec;
-use quorate::domain::types::{ClusterName, MemberName, WallMillis};
-use quorate::domain::{Command, Reply};
-use quorate::net::{self, DialOptions, Identity};
-use quorate::raft::grpc::{self, GrpcTransport};
-use quorate::raft::kv::{Error, KvEngine};
-use quorate::raft::kv_mem::KvMem;
-use quorate::raft::kv_rocks::KvRocks;
-use quorate::raft::runtime::BootRuntime;
-use quorate::raft::{
+use quorate_domain::command::Change;
+use quorate_domain::nodes::Step;
+use quorate_domain::state::ClusterSpec;
+use quorate_domain::{Command, Reply};
+use quorate_host::boot_runtime::BootRuntime;
+use quorate_host::clock::BootClock;
+use quorate_net::{DialOptions, Identity};
+use quorate_node::rpc::raft::{self, GrpcTransport};
+use quorate_raft::kv::{Error, KvEngine};
+use quorate_raft::kv_mem::KvMem;
+use quorate_raft::{
     Anchor, AsyncRuntime, BarrierError, FatalReason, FormationError, Handle, MembershipError,
     Method, Options, Peer, ProposeError, Service, StartError, Starting, TransferError, Transport,
     TransportError,
 };
+use quorate_store::kv_rocks::KvRocks;
+use quorate_types::{ClusterName, MemberName, WallMillis};
 use tonic::service::Routes;
 
 pub(crate) type Rt = BootRuntime;
@@ -170,7 +170,7 @@ impl Group {
         let link = Link { net: self.net.clone(), from: id };
         let clock = Arc::new(BootClock);
         let starting =
-            quorate::raft::open::<Rt, _>((self.options)(options), engine, link, clock).await;
+            quorate_raft::open::<Rt, _>((self.options)(options), engine, link, clock).await;
         let starting = starting?;
         self.net.services.lock().unwrap().insert(address(id), starting.service());
         Ok(starting)
@@ -244,7 +244,7 @@ async fn take_step(leader: &Handle<Rt>, step: Step, peer: Peer) -> Anchor {
     let (_, anchor) = bound.unwrap();
     leader.change_nodes(step, peer, anchor, WAIT_MAX).await.unwrap();
     until("the step is published", || {
-        let moved = |(group, now): (quorate::domain::nodes::Group, _)| {
+        let moved = |(group, now): (quorate_domain::nodes::Group, _)| {
             group.settled && group.configs.len() == 1 && now != anchor
         };
         leader.group().is_some_and(moved)
@@ -756,7 +756,7 @@ fn three_nodes_over_grpc_on_rocksdb_and_a_stranger() {
         let mut listeners = Vec::new();
         let mut members = BTreeMap::new();
         for id in 1..=3 {
-            let listener = net::bind("127.0.0.1:0").await.unwrap();
+            let listener = quorate_net::bind("127.0.0.1:0").await.unwrap();
             let address = listener.address.to_string();
             members.insert(id, Peer { name: format!("node-{id}"), address });
             listeners.push((id, listener));
@@ -770,9 +770,9 @@ fn three_nodes_over_grpc_on_rocksdb_and_a_stranger() {
             dirs.push(dir);
             let clock = Arc::new(BootClock);
             let node =
-                quorate::raft::open::<Rt, _>(options, engine, transport, clock).await.unwrap();
-            let services = Routes::new(grpc::server(node.service()));
-            drop(Rt::spawn(net::serve(listener, services, identity.clone(), pending())));
+                quorate_raft::open::<Rt, _>(options, engine, transport, clock).await.unwrap();
+            let services = Routes::new(raft::server(node.service()));
+            drop(Rt::spawn(quorate_net::serve(listener, services, identity.clone(), pending())));
             starting.push(Rt::spawn(node.start()));
         }
         let mut nodes = BTreeMap::new();

@@ -4,16 +4,16 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use quorate::clock::BootClock;
-use quorate::controller::{self, Memory};
-use quorate::domain::level::Level;
-use quorate::domain::nodes::{NodesAct, NodesCommand};
-use quorate::domain::types::{NodeName, WallMillis};
-use quorate::raft::kv::{KvEngine, Space};
-use quorate::raft::kv_mem::KvMem;
-use quorate::raft::{AsyncRuntime, Handle, IdentityError, Method, Options, StartError};
+use quorate_controller::Memory;
+use quorate_domain::level::Level;
+use quorate_domain::nodes::{NodesAct, NodesCommand};
+use quorate_host::clock::BootClock;
+use quorate_raft::kv::{KvEngine, Space};
+use quorate_raft::kv_mem::KvMem;
+use quorate_raft::{AsyncRuntime, Handle, IdentityError, Method, Options, StartError};
+use quorate_types::{NodeName, WallMillis};
 
-use super::raft_group::{Group, Rt, SHORT, members, run, until};
+use crate::raft_group::{Group, Rt, SHORT, members, run, until};
 
 /// The last node of a group knows the levels up to this one, the others know level 1.
 fn last_knows(options: Options, known: &AtomicU32) -> Options {
@@ -25,7 +25,7 @@ fn last_knows(options: Options, known: &AtomicU32) -> Options {
 /// What every controller runs beside its core.
 fn change_nodes(node: &Handle<Rt>) {
     let memory = Arc::new(Memory::default());
-    let changing = controller::change_nodes::<Rt, _>(node.clone(), memory, Arc::new(BootClock));
+    let changing = quorate_controller::change_nodes(node.clone(), memory, Arc::new(BootClock));
     drop(Rt::spawn(changing));
 }
 

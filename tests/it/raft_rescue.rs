@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use quorate::domain::generation::Generation;
-use quorate::domain::types::WallMillis;
-use quorate::raft::kv::{Batch, KvEngine, Space};
-use quorate::raft::kv_mem::KvMem;
-use quorate::raft::{
+use quorate_domain::generation::Generation;
+use quorate_raft::kv::{Batch, KvEngine, Space};
+use quorate_raft::kv_mem::KvMem;
+use quorate_raft::{
     AsyncRuntime as _, FatalReason, Handle, IdentityError, ProposeError, StartError, offline,
 };
-use quorate::rescue::receipt::Receipt;
-use quorate::rescue::recover::{self, Plan, Statement};
+use quorate_store::rescue::receipt::Receipt;
+use quorate_store::rescue::recover::{self, Plan, Statement};
+use quorate_types::WallMillis;
 
 use crate::raft_group::{Group, Rt, SHORT, WAIT_MAX, add, count, members, run, take_in, until};
 
@@ -126,7 +126,7 @@ fn a_recovered_group_survives_restarts_and_grows_again() {
     run(async {
         let mut group = Group::new(3);
         // The log is cut off behind a snapshot before it is recovered.
-        group.options = |o| quorate::raft::Options { snapshot_entries: 10, keep_entries: 2, ..o };
+        group.options = |o| quorate_raft::Options { snapshot_entries: 10, keep_entries: 2, ..o };
         group.start(&[1, 2, 3]).await;
         for n in 1..=40 {
             assert_eq!(group.add(&[1, 2, 3]).await, n);

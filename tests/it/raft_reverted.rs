@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate::raft::{AsyncRuntime, Method};
+use quorate_raft::{AsyncRuntime, Method};
 
 use crate::raft_group::{Group, Rt, SHORT, add, count, run, until};
 

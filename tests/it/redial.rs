@@ -6,17 +6,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::future::{join_all, pending};
-use quorate::clock::BootClock;
-use quorate::controller;
-use quorate::net::{self, Caller, DialOptions, Identity, Listener, Place};
-use quorate::pb::internal::v1 as pb;
-use quorate::raft::runtime::BootRuntime;
-use quorate::raft::{self, AsyncRuntime, Method, Peer, Transport as _, TransportError};
-use quorate::session::{self, Transport as _, wire};
+use quorate_agent_rpc::{Transport as _, wire};
+use quorate_host::boot_runtime::BootRuntime;
+use quorate_host::clock::BootClock;
+use quorate_net::{Caller, DialOptions, Identity, Listener, Place};
+use quorate_pb::internal::v1 as pb;
+use quorate_raft::{AsyncRuntime, Method, Peer, Transport as _, TransportError};
 use tokio::net::{TcpListener, TcpStream};
 use tonic::service::Routes;
 
-use super::raft_group::{Rt, WAIT_MAX, run};
+use crate::raft_group::{Rt, WAIT_MAX, run};
 
 /// Without what would end a silent connection after some seconds.
 fn patient() -> DialOptions {
@@ -26,16 +25,19 @@ fn patient() -> DialOptions {
 
 /// Serves what a controller has that takes no part.
 fn serve(listener: Listener, identity: &Identity) {
-    let agents = Place::<controller::Service<BootRuntime, BootClock>>::default();
-    let services = Routes::new(raft::grpc::server(Place::<raft::Service<Rt>>::default()))
-        .add_service(controller::grpc::server(agents, None));
-    drop(Rt::spawn(net::serve(listener, services, identity.clone(), pending())));
+    let agents =
+        Place::<quorate_controller::Service<quorate_raft::Handle<BootRuntime>, BootClock>>::default(
+        );
+    let services =
+        Routes::new(quorate_node::rpc::raft::server(Place::<quorate_raft::Service<Rt>>::default()))
+            .add_service(quorate_node::rpc::agent_server::server(agents, None));
+    drop(Rt::spawn(quorate_net::serve(listener, services, identity.clone(), pending())));
 }
 
 /// A server whose first `silent` connections are taken and never answered. Gives its address and how
 /// many were taken.
 async fn server(identity: &Identity, silent: u64) -> (String, Arc<AtomicU64>) {
-    let behind = net::bind("127.0.0.1:0").await.unwrap();
+    let behind = quorate_net::bind("127.0.0.1:0").await.unwrap();
     let address = behind.address;
     serve(behind, identity);
     let front = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -77,7 +79,7 @@ fn an_agent_dials_anew_after_one_call_without_an_answer() {
     run(async {
         let identity = Identity::new("cp", "secret").unwrap();
         let (address, taken) = server(&identity, 1).await;
-        let transport = &session::grpc::GrpcTransport::new(identity, patient());
+        let transport = &quorate_node::rpc::agent_client::GrpcTransport::new(identity, patient());
         let address = &address;
         let unanswered = until_answered(|| async move {
             let deadline = Duration::from_millis(200);
@@ -96,7 +98,7 @@ fn a_node_that_is_too_busy_to_answer_is_not_dialled_for_every_call() {
     run(async {
         let identity = Identity::new("cp", "secret").unwrap();
         let (address, taken) = server(&identity, u64::MAX).await;
-        let transport = session::grpc::GrpcTransport::new(identity, patient());
+        let transport = quorate_node::rpc::agent_client::GrpcTransport::new(identity, patient());
         for _ in 0..30 {
             let call = transport.call(
                 &address,
@@ -116,7 +118,7 @@ fn a_controller_dials_anew_after_several_heartbeats_without_an_answer() {
         let identity = Identity::new("cp", "secret").unwrap();
         let (address, taken) = server(&identity, 1).await;
         let peer = &Peer { name: "n2".to_owned(), address };
-        let transport = &raft::grpc::GrpcTransport::new(identity, patient());
+        let transport = &quorate_node::rpc::raft::GrpcTransport::new(identity, patient());
         let unanswered = until_answered(|| async move {
             let deadline = Duration::from_millis(75);
             // Whoever calls has a timer of its own, which may come first.
@@ -133,9 +135,10 @@ fn a_controller_dials_anew_after_several_heartbeats_without_an_answer() {
 fn what_was_given_up_while_a_node_stood_still_does_not_cost_the_connection() {
     run(async {
         let identity = Identity::new("cp", "secret").unwrap();
-        let listener = net::bind("127.0.0.1:0").await.unwrap();
+        let listener = quorate_net::bind("127.0.0.1:0").await.unwrap();
         let address = listener.address.to_string();
-        let channel = net::dial(&address, Caller::Node(identity.clone()), &patient()).unwrap();
+        let channel =
+            quorate_net::dial(&address, Caller::Node(identity.clone()), &patient()).unwrap();
         let hello = || {
             let mut client = pb::raft_client::RaftClient::new(channel.clone());
             async move { client.hello(pb::Payload::default()).await }

@@ -11,16 +11,16 @@ use openraft::raft::{
 use prost::Message;
 use prost_types::field_descriptor_proto::Label;
 use prost_types::{DescriptorProto, EnumDescriptorProto, FileDescriptorSet};
-use quorate::agent::driver::RunState;
-use quorate::config::{Config, JoinFile};
-use quorate::domain::ControlState;
-use quorate::domain::apply::Position;
-use quorate::domain::level::Level;
-use quorate::domain::record::MemberRecord;
-use quorate::raft::runtime::BootRuntime;
-use quorate::raft::types::{Entry, SnapshotMeta, TypeConfig, Vote};
-use quorate::raft::wire as raft;
-use quorate::session::wire as session;
+use quorate_agent::driver::RunState;
+use quorate_agent_rpc::wire as session;
+use quorate_config::{Config, JoinFile};
+use quorate_domain::ControlState;
+use quorate_domain::apply::Position;
+use quorate_domain::level::Level;
+use quorate_domain::record::MemberRecord;
+use quorate_host::boot_runtime::BootRuntime;
+use quorate_raft::types::{Entry, SnapshotMeta, TypeConfig, Vote};
+use quorate_raft::wire as raft;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -96,7 +96,7 @@ fn the_same_log_gives_the_same_state() {
                 EntryPayload::Blank => {}
                 EntryPayload::Normal(proposal) => drop(proposal.apply(&mut state, position)),
                 EntryPayload::Membership(group) => {
-                    let peer = |(id, p): (&u64, &quorate::raft::Peer)| {
+                    let peer = |(id, p): (&u64, &quorate_raft::Peer)| {
                         (*id, (p.name.clone(), p.address.clone()))
                     };
                     let nodes = group.nodes().map(peer).collect();
@@ -177,7 +177,7 @@ fn every_key_of_the_configuration_is_taken() {
 /// Fields, numbers and calls are only added.
 #[test]
 fn clients_of_before_are_served() {
-    let set = FileDescriptorSet::decode(quorate::pb::DESCRIPTORS).unwrap();
+    let set = FileDescriptorSet::decode(quorate_pb::DESCRIPTORS).unwrap();
     let mut now = BTreeSet::new();
     for file in set.file.iter().filter(|f| f.package().starts_with("quorate.")) {
         let package = file.package();

@@ -10,10 +10,11 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use quorate_domain::state::{FinishedOperation, Outcome};
+use quorate_harness::{SOON, until_seen};
+use quorate_types::WallMillis;
+
 use crate::fake_node::{Fake, Served, member};
-use crate::support::{SOON, until_seen};
-use quorate::domain::state::{FinishedOperation, Outcome};
-use quorate::domain::types::WallMillis;
 
 fn hactl(endpoint: &str, args: &str) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_hactl"));
@@ -272,7 +273,7 @@ async fn ctrl_c_ends_the_wait_and_not_the_operation() {
 async fn progress_in_a_pipe_is_a_line_for_each_change() {
     let leader = Served::new(Fake::leader()).await;
     let fake = leader.fake.clone();
-    let mut view = quorate::api::Source::follow(fake.as_ref());
+    let mut view = quorate_api::Source::follow(fake.as_ref());
     let ending = tokio::spawn(async move {
         let begun = view.wait_for(|v| v.state.clusters.values().any(|c| c.operation.is_some()));
         drop(begun.await.unwrap());

@@ -1,15 +1,12 @@
 //! PostgreSQL as it is, with its log archived into a directory.
 
-#[path = "../../../../tests/it/support/port.rs"]
-pub mod port;
-
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
-use port::free_port;
+use quorate_testkit::port::free_port;
 
 /// One PostgreSQL. It ends with this value.
 pub struct Postgres {

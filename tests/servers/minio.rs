@@ -82,7 +82,7 @@ impl Minio {
 
     /// Adds the user `quorate` with the manual's policy, which covers `s3://company-backups/quorate`.
     pub fn add_user(&self, may_delete: bool) {
-        let manual = include_str!("../../../../../docs/backup-stores.md");
+        let manual = include_str!("../../docs/backup-stores.md");
         let (_, section) = manual.split_once("\n## Permissions").expect("the section");
         let (_, policy) = section.split_once("```json").expect("the policy");
         let policy = policy.split("```").next().expect("its end");

@@ -8,7 +8,7 @@ use std::net::{SocketAddr, TcpListener};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use quorate_domain::calendar;
+use quorate_types::calendar;
 use ring::{digest, hmac};
 
 /// What happens to a request.
@@ -87,6 +87,15 @@ pub fn refused(status: u16, code: &str, more: &str) -> Answer {
 }
 
 impl Server {
+    pub fn intercept(&self, intercept: impl FnMut(&Request) -> Option<Answer> + Send + 'static) {
+        self.state().intercept = Some(Box::new(intercept));
+    }
+
+    /// The number of requests whose method and path start like this.
+    pub fn count(&self, start: &str) -> usize {
+        self.state().asked.iter().filter(|request| request.starts_with(start)).count()
+    }
+
     /// Begins to answer. Clients sign with `secret`, as account `tester`.
     pub fn start(secret: &str) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();

@@ -1,8 +1,5 @@
 //! PostgreSQL as it is: a primary, and a standby of it, each in a directory of its own.
 
-#[path = "../../../../tests/it/support/port.rs"]
-mod port;
-
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::os::unix::process::CommandExt as _;
@@ -11,7 +8,7 @@ use std::process::{Command, Stdio};
 
 use quorate_proxy::{Server, Source};
 
-pub use port::free_port;
+pub use quorate_testkit::port::free_port;
 
 /// The user that everybody in these tests is, but for the superuser.
 pub const USER: &str = "app";
@@ -111,7 +108,7 @@ fn template() -> PathBuf {
     let changed = binary.metadata().and_then(|about| about.modified()).expect("postgres");
     let environment = ["LC_ALL", "LC_COLLATE", "LC_CTYPE", "LANG", "TZ"].map(std::env::var_os);
     (binary, changed, user(), environment).hash(&mut key);
-    let cache = Path::new(env!("CARGO_TARGET_TMPDIR"));
+    let cache = &quorate_testkit::build_dir().join("tmp");
     let template = cache.join(format!("initdb-{:016x}", key.finish()));
     if !template.exists() {
         let (_root, dir, _) = place();

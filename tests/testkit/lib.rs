@@ -3,6 +3,8 @@
 //! The test runner reports a skipped test as passed and hides its output. `.ci/run` therefore sets
 //! [`NO_SKIP`], which turns a skip into a failure unless the reason is the PostgreSQL version.
 
+pub mod port;
+
 use std::ffi::OsStr;
 use std::fmt;
 
@@ -63,6 +65,12 @@ pub fn report(reason: Reason, message: fmt::Arguments<'_>) {
 
 fn is_allowed(reason: Reason, no_skip: Option<&OsStr>) -> bool {
     reason == Reason::PostgresVersion || no_skip.is_none_or(|v| v.is_empty() || v == "0")
+}
+
+/// The directory into which Cargo built the programs: the parent of the running test's `deps`.
+pub fn build_dir() -> std::path::PathBuf {
+    let test = std::env::current_exe().expect("the path of this program");
+    test.ancestors().nth(2).expect("a build directory").to_owned()
 }
 
 #[cfg(test)]

@@ -3,8 +3,8 @@
 use std::time::Instant;
 
 use nix::sys::signal::Signal;
+use quorate_harness::{Conn, HEAL, Proc, until};
 
-use super::super::support::{Conn, HEAL, Proc, until};
 use super::{Floor, NAMES, fs, since_ms, slot};
 
 /// Whether the standby `name` holds `slot` and has caught up, asked of the primary. A base backup

@@ -10,12 +10,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use quorate_domain::mutant::{Mutant, without};
+use quorate_host::runtime::Runtime;
+use quorate_types::shown::Walsender;
+use quorate_types::{Lsn, MemberName};
+
 use super::{Result, Server, timed_out};
-use crate::agent::driver;
-use crate::domain::mutant::{Mutant, without};
-use crate::domain::types::{Lsn, MemberName};
-use crate::postgres::shown::Walsender;
-use crate::runtime::Runtime;
+use crate::driver;
 
 const POLL: Duration = Duration::from_millis(2);
 

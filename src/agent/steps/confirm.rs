@@ -6,17 +6,17 @@
 
 use std::time::Duration;
 
+use quorate_domain::mutant::{Mutant, without};
+use quorate_domain::sync::SyncConfig;
+use quorate_host::runtime::Runtime;
+use quorate_types::{Epoch, MemberName};
 use tracing::info;
 
 use super::barrier::{self, Confirmer};
 use super::settings::become_primary;
 use super::walsenders::{NAMES_CHANGED, Refreshed, Refreshing};
 use super::{Driver, Result, Server, check};
-use crate::agent::driver::Error;
-use crate::domain::mutant::{Mutant, without};
-use crate::domain::sync::SyncConfig;
-use crate::domain::types::{Epoch, MemberName};
-use crate::runtime::Runtime;
+use crate::driver::Error;
 
 /// How long a barrier may take, each of its two steps.
 const BARRIER: Duration = Duration::from_secs(2);

@@ -5,10 +5,11 @@
 
 use std::time::Duration;
 
+use quorate_types::Lsn;
+
 use super::source::Asker;
 use super::{Awake, Result};
-use crate::agent::driver::RunRole;
-use crate::domain::types::Lsn;
+use crate::driver::RunRole;
 
 /// How long a standby may wait for WAL without getting any before its primary is asked why.
 const SILENT: Duration = Duration::from_secs(1);

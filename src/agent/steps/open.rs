@@ -1,16 +1,17 @@
 //! Lifting the hold on writes of a primary whose configuration was confirmed.
 
+use quorate_domain::sync::SyncConfig;
+use quorate_host::runtime::Runtime;
+use quorate_types::Epoch;
+
 use super::settings::become_primary;
 use super::walsenders::{NAMES_CHANGED, Refreshed, still_refreshed};
 use super::{Driver, Result, Server, check};
-use crate::domain::sync::SyncConfig;
-use crate::domain::types::Epoch;
-use crate::runtime::Runtime;
 
 /// Lifts the hold on writes. `sync` is what the primary runs with.
 ///
 /// # Errors
-/// [`crate::agent::driver::Error::Unconfirmed`]: it may run with something else. Nothing was changed.
+/// [`crate::driver::Error::Unconfirmed`]: it may run with something else. Nothing was changed.
 pub async fn open_writes<RT: Runtime, D: Driver>(
     driver: &D,
     server: &mut D::Server,

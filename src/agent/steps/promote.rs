@@ -5,17 +5,17 @@
 
 use std::time::Duration;
 
+use quorate_domain::lineage::Lineage;
+use quorate_domain::mutant::{Mutant, without};
+use quorate_domain::sync::SyncConfig;
+use quorate_host::runtime::Runtime;
+use quorate_types::{Epoch, Timeline};
 use tracing::{error, info};
 
 use super::settings::become_primary;
 use super::walsenders::Refreshed;
 use super::{Driver, Result, Server, check, timed_out};
-use crate::agent::driver;
-use crate::domain::lineage::Lineage;
-use crate::domain::mutant::{Mutant, without};
-use crate::domain::sync::SyncConfig;
-use crate::domain::types::{Epoch, Timeline};
-use crate::runtime::Runtime;
+use crate::driver;
 
 /// How long a promotion may take. Measured: 40 to 120 ms.
 const PROMOTE: Duration = Duration::from_secs(5);

@@ -6,13 +6,14 @@
 
 use std::time::Duration;
 
+use quorate_domain::health::Activity;
+use quorate_host::clock::Clock;
+use quorate_host::runtime::Runtime;
+use quorate_host::watch;
+use quorate_types::BootTime;
+
 use super::{Checkpoints, Postmaster, Result, timed_out};
-use crate::agent::driver::{Error, Unready};
-use crate::clock::Clock;
-use crate::domain::health::Activity;
-use crate::domain::types::BootTime;
-use crate::runtime::Runtime;
-use crate::watch;
+use crate::driver::{Error, Unready};
 
 /// A checkpoint that took longer than this leaves much to write for the next. So long is also waited
 /// before it is said that it goes on.

@@ -8,13 +8,14 @@
 use std::future::Future;
 use std::time::Duration;
 
+use quorate_domain::lineage::Lineage;
+use quorate_domain::mutant::{Mutant, without};
+use quorate_host::runtime::Runtime;
+use quorate_types::shown::StandbyStatus;
+use quorate_types::{BootTime, Epoch, Lsn};
+
 use super::{Driver, Result, Server, timed_out};
-use crate::agent::driver::{Error, Position};
-use crate::domain::lineage::Lineage;
-use crate::domain::mutant::{Mutant, without};
-use crate::domain::types::{BootTime, Epoch, Lsn};
-use crate::postgres::shown::StandbyStatus;
-use crate::runtime::Runtime;
+use crate::driver::{Error, Position};
 
 /// How long a server that does not take connections yet is waited for: a start after a crash takes
 /// about that long, and the next look should not come later than needed.

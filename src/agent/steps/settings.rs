@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use quorate_domain::sync::SyncConfig;
+use quorate_host::runtime::Runtime;
+use quorate_types::Epoch;
+
 use super::{Driver, Result, Server, timed_out};
-use crate::domain::sync::SyncConfig;
-use crate::domain::types::Epoch;
-use crate::runtime::Runtime;
 
 /// How long a reload may take to be seen by new sessions. Measured: 3 to 12 ms.
 const RELOAD: Duration = Duration::from_secs(2);

@@ -11,11 +11,12 @@ use std::fmt::Display;
 use std::future::Future;
 use std::time::Duration;
 
+use quorate_domain::alarm::NoticeCode;
+use quorate_types::Lsn;
+use quorate_types::shown::Slot;
+
 use super::Awake;
-use crate::agent::driver::{Other, UpkeepDuty};
-use crate::domain::alarm::NoticeCode;
-use crate::domain::types::Lsn;
-use crate::postgres::shown::Slot;
+use crate::driver::{Other, UpkeepDuty};
 
 /// Prefix of the names of all slots that are ours, see `MemberName::slot_name`.
 pub const PREFIX: &str = "quorate_";
@@ -278,9 +279,10 @@ async fn take_step<S: Slots>(
 
 #[cfg(test)]
 mod tests {
+    use quorate_domain::state::ClusterSpec;
+    use quorate_types::MemberName;
+
     use super::*;
-    use crate::domain::state::ClusterSpec;
-    use crate::domain::types::MemberName;
 
     const MIB: u64 = 1 << 20;
 

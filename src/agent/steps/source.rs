@@ -7,15 +7,15 @@ use std::future::Future;
 use std::time::Duration;
 
 use futures_util::future::join;
+use quorate_domain::desired::{FollowDuty, Upstream};
+use quorate_domain::state::ClusterSpec;
+use quorate_host::runtime::Runtime;
+use quorate_types::shown::{Place, Standing};
+use quorate_types::{Epoch, Lsn, SystemId, Timeline};
 
 use super::following::Following;
 use super::{Awake, Result};
-use crate::agent::driver::Error;
-use crate::domain::desired::{FollowDuty, Upstream};
-use crate::domain::state::ClusterSpec;
-use crate::domain::types::{Epoch, Lsn, SystemId, Timeline};
-use crate::postgres::shown::{Place, Standing};
-use crate::runtime::Runtime;
+use crate::driver::Error;
 
 /// How long a question to the primary may take.
 pub const QUESTION: Duration = Duration::from_secs(3);
@@ -70,7 +70,7 @@ pub trait Asker: Sync {
     fn following<T>(&self, look: impl FnOnce(&mut Following) -> T) -> Option<T>;
 }
 
-/// See [`crate::agent::driver::Database::check_standby`].
+/// See [`crate::driver::Database::check_standby`].
 pub async fn check_standby(
     asker: &impl Asker,
     duty: &FollowDuty,
@@ -113,7 +113,7 @@ pub async fn check_promise(
     Err(Error::NotReady(format!("{} cannot serve: {why}", standby.member)))
 }
 
-/// See [`crate::agent::driver::Database::primary_position`].
+/// See [`crate::driver::Database::primary_position`].
 pub async fn primary_position(asker: &impl Asker, duty: &FollowDuty) -> Result<(Epoch, Lsn)> {
     let place = asker.place(&asker.remote(&duty.address)?, QUESTION).await?;
     match place.writes {

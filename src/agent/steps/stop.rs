@@ -7,14 +7,14 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use quorate_host::clock::Clock;
+use quorate_host::runtime::Runtime;
+use quorate_types::shown::PrimaryStatus;
+use quorate_types::{Lsn, MemberName};
 use tracing::{info, warn};
 
 use super::{Postmaster, Result, Server, timed_out};
-use crate::agent::driver::{Asked, Error};
-use crate::clock::Clock;
-use crate::domain::types::{Lsn, MemberName};
-use crate::postgres::shown::PrimaryStatus;
-use crate::runtime::Runtime;
+use crate::driver::{Asked, Error};
 
 /// How long the target may take to confirm a record before the stop.
 const TARGET: Duration = Duration::from_secs(2);

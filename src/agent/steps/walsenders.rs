@@ -3,10 +3,11 @@
 //! Owns what is remembered of it. The number of confirmations that a walsender counts with is visible
 //! nowhere, so it is only known where all that began before the setting were ended.
 
+use quorate_types::GuardId;
+
 use super::barrier::Old;
 use super::{Driver, Result};
-use crate::agent::driver::Error;
-use crate::domain::types::GuardId;
+use crate::driver::Error;
 
 /// Why who confirms commits has to be confirmed anew.
 pub const NAMES_CHANGED: &str = "synchronous_standby_names was changed by hand: it is put right";

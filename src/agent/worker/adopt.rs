@@ -4,21 +4,21 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_agent_rpc::Transport;
+use quorate_domain::adoption::{Adoptable, Adopted};
+use quorate_domain::alarm::{Alarm, AlarmCode, NoticeCode};
+use quorate_domain::observation::{Condition, Data};
+use quorate_domain::reconcile::Process;
+use quorate_domain::record::DataMark;
+use quorate_domain::state::{ClusterState, Phase};
+use quorate_host::clock::Clock;
+use quorate_host::runtime::Runtime;
+use quorate_types::{Epoch, SystemId};
 use tracing::{error, info};
 
 use super::course::new_life;
 use super::{BACKOFF_MAX, Pause, QUICK, SLOW, TICK, Worker};
-use crate::agent::driver::{Database, Error};
-use crate::clock::Clock;
-use crate::domain::adoption::{Adoptable, Adopted};
-use crate::domain::alarm::{Alarm, AlarmCode, NoticeCode};
-use crate::domain::observation::{Condition, Data};
-use crate::domain::reconcile::Process;
-use crate::domain::record::DataMark;
-use crate::domain::state::{ClusterState, Phase};
-use crate::domain::types::{Epoch, SystemId};
-use crate::runtime::Runtime;
-use crate::session::Transport;
+use crate::driver::{Database, Error};
 
 /// How often the data is looked at.
 const LOOK: Duration = Duration::from_secs(1);

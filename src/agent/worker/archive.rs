@@ -1,12 +1,13 @@
 //! What is known of the operator's archive, among the members.
 
+use quorate_agent_rpc::Transport;
+use quorate_domain::state::ClusterState;
+use quorate_host::clock::Clock;
+use quorate_host::runtime::Runtime;
+
 use super::{QUICK, Worker};
-use crate::agent::driver::Database;
-use crate::agent::poll::Snapshot;
-use crate::clock::Clock;
-use crate::domain::state::ClusterState;
-use crate::runtime::Runtime;
-use crate::session::Transport;
+use crate::driver::Database;
+use crate::poll::Snapshot;
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     /// Has the archive looked after. `primary` is whether PostgreSQL runs as one.

@@ -2,18 +2,18 @@
 
 use std::time::Duration;
 
+use quorate_agent_rpc::Transport;
+use quorate_domain::alarm::NoticeCode;
+use quorate_domain::catch_up::{self, CatchUp};
+use quorate_domain::reconcile::Process;
+use quorate_domain::state::ClusterState;
+use quorate_host::clock::Clock;
+use quorate_host::runtime::Runtime;
+use quorate_types::Lsn;
 use tracing::{info, warn};
 
 use super::{Pause, QUICK, Worker};
-use crate::agent::driver::{Database, Error, Seen};
-use crate::clock::Clock;
-use crate::domain::alarm::NoticeCode;
-use crate::domain::catch_up::{self, CatchUp};
-use crate::domain::reconcile::Process;
-use crate::domain::state::ClusterState;
-use crate::domain::types::Lsn;
-use crate::runtime::Runtime;
-use crate::session::Transport;
+use crate::driver::{Database, Error, Seen};
 
 /// A catch-up is aborted when it has neither received nor replayed anything for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(4);

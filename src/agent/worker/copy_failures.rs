@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::domain::types::{BootTime, Epoch, MemberName};
+use quorate_types::{BootTime, Epoch, MemberName};
 
 const RETRY_BACKOFF_MIN: Duration = Duration::from_secs(10);
 const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(300);

@@ -2,17 +2,18 @@
 //!
 //! Owns the one list of these conditions: a step goes by it, and work that is under way is left for it.
 
+use quorate_domain::adoption::Adopted;
+use quorate_domain::desired::{Desired, bound_elsewhere, desired_on};
+use quorate_domain::reconcile::Process;
+use quorate_domain::record::MemberRecord;
+use quorate_domain::state::{ClusterState, Phase};
+use quorate_host::clock::Clock;
+use quorate_types::MemberName;
+
 use super::KEPT;
-use crate::agent::driver::Database;
-use crate::agent::poll::Snapshot;
-use crate::agent::shared::Shared;
-use crate::clock::Clock;
-use crate::domain::adoption::Adopted;
-use crate::domain::desired::{Desired, bound_elsewhere, desired_on};
-use crate::domain::reconcile::Process;
-use crate::domain::record::MemberRecord;
-use crate::domain::state::{ClusterState, Phase};
-use crate::domain::types::MemberName;
+use crate::driver::Database;
+use crate::poll::Snapshot;
+use crate::shared::Shared;
 
 /// The way that a member goes.
 // One is made for each step, and none is kept.

@@ -1,13 +1,14 @@
 //! No room on a disk: what it holds back.
 
+use quorate_agent_rpc::Transport;
+use quorate_domain::alarm::{Alarm, AlarmCode, NoticeCode};
+use quorate_domain::desired::FollowDuty;
+use quorate_host::clock::Clock;
+use quorate_host::runtime::Runtime;
+use quorate_types::space::{Level, Space};
+
 use super::{SLOW, Worker};
-use crate::agent::driver::{CopySpace, Database, Error};
-use crate::clock::Clock;
-use crate::domain::alarm::{Alarm, AlarmCode, NoticeCode};
-use crate::domain::desired::FollowDuty;
-use crate::domain::space::{Level, Space};
-use crate::runtime::Runtime;
-use crate::session::Transport;
+use crate::driver::{CopySpace, Database, Error};
 
 const MIB: u64 = 1 << 20;
 

@@ -3,38 +3,39 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_agent_rpc::Client;
+use quorate_agent_rpc::client::Nobody;
+use quorate_domain::fixture::{cluster, m};
+use quorate_domain::state::{ClusterState, Tags};
+use quorate_host::clock::BootClock;
+use quorate_host::runtime::BootRuntime;
+use quorate_host::watch;
+use quorate_types::NodeName;
+
 use super::Worker;
-use crate::agent::driver::Database;
-use crate::agent::poll::Known;
-use crate::agent::shared::Shared;
-use crate::agent::{Member, Options};
-use crate::clock::BootClock;
-use crate::domain::fixture_test::{cluster, m};
-use crate::domain::state::{ClusterState, Tags};
-use crate::domain::types::NodeName;
-use crate::runtime::BootRuntime;
-use crate::session::Client;
-use crate::session::client::Nobody;
-use crate::watch;
+use crate::driver::Database;
+use crate::poll::Known;
+use crate::shared::Shared;
+use crate::{Member, Options};
 
 /// What a database of tests answers to those who watch over it: nothing.
 macro_rules! unwatched {
     () => {
         async fn ask(
             &self,
-            _: $crate::domain::health::Question,
+            _: quorate_domain::health::Question,
             _: std::time::Duration,
-        ) -> $crate::domain::health::Answer {
-            $crate::domain::health::Answer::TimedOut
+        ) -> quorate_domain::health::Answer {
+            quorate_domain::health::Answer::TimedOut
         }
         async fn vitals(
             &self,
-            _: Option<$crate::domain::types::BootTime>,
-        ) -> $crate::domain::health::Vitals {
+            _: Option<quorate_types::BootTime>,
+        ) -> quorate_domain::health::Vitals {
             std::future::pending().await
         }
-        async fn checkpointer(&self) -> ($crate::domain::health::Activity, bool) {
-            ($crate::domain::health::Activity::Unknown, false)
+        async fn checkpointer(&self) -> (quorate_domain::health::Activity, bool) {
+            (quorate_domain::health::Activity::Unknown, false)
         }
     };
 }
@@ -65,6 +66,7 @@ pub(super) fn surround<D: Database>(state: &ClusterState, database: Arc<D>) -> S
     };
     let (_, node_alarms) = watch::channel(Vec::new());
     let options = Options {
+        checks_readiness: true,
         node: NodeName::new("node-a").unwrap(),
         report_every: Duration::from_secs(1),
         hung_after: Duration::from_secs(5),

@@ -1,14 +1,14 @@
 //! Which generation of the control plane the member obeys.
 
+use quorate_agent_rpc::Transport;
+use quorate_domain::alarm::NoticeCode;
+use quorate_domain::generation::Generation;
+use quorate_host::clock::Clock;
+use quorate_host::runtime::Runtime;
 use tracing::{error, info};
 
 use super::Worker;
-use crate::agent::driver::Database;
-use crate::clock::Clock;
-use crate::domain::alarm::NoticeCode;
-use crate::domain::generation::Generation;
-use crate::runtime::Runtime;
-use crate::session::Transport;
+use crate::driver::Database;
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     /// Whether a state of this generation is obeyed. One that is higher than any before is on disk

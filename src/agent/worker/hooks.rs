@@ -1,16 +1,16 @@
 //! The hook that a promotion waits for, and the record of the one after a bootstrap.
 
+use quorate_agent_rpc::Transport;
+use quorate_domain::alarm::NoticeCode;
+use quorate_domain::reconcile::Process;
+use quorate_host::clock::Clock;
+use quorate_host::runtime::Runtime;
+use quorate_types::Epoch;
 use tracing::warn;
 
 use super::{DECLINED_MAX, DECLINED_MIN, Worker};
-use crate::agent::driver::{Database, Error};
-use crate::agent::hooks::{BEFORE_PROMOTION_MAX, Call, Hook};
-use crate::clock::Clock;
-use crate::domain::alarm::NoticeCode;
-use crate::domain::reconcile::Process;
-use crate::domain::types::Epoch;
-use crate::runtime::Runtime;
-use crate::session::Transport;
+use crate::driver::{Database, Error};
+use crate::hooks::{BEFORE_PROMOTION_MAX, Call, Hook};
 
 /// What becomes of a promotion after its hook.
 pub(super) enum Verdict {

@@ -10,19 +10,20 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_agent_rpc::Transport;
+use quorate_domain::desired::{Desired, FollowDuty};
+use quorate_domain::reconcile::{Action, Process, reconcile};
+use quorate_host::clock::Clock;
+use quorate_host::runtime::{self, Runtime};
+use quorate_host::watch;
+use quorate_types::BootTime;
+
 use super::course::Course;
 use super::standby::Stream;
 use super::{TICK, Worker, foreign};
-use crate::agent::driver::{Database, Error, Tree};
-use crate::agent::poll::Snapshot;
-use crate::agent::shared::Shared;
-use crate::clock::Clock;
-use crate::domain::desired::{Desired, FollowDuty};
-use crate::domain::reconcile::{Action, Process, reconcile};
-use crate::domain::types::BootTime;
-use crate::runtime::{self, Runtime};
-use crate::session::Transport;
-use crate::watch;
+use crate::driver::{Database, Error, Tree};
+use crate::poll::Snapshot;
+use crate::shared::Shared;
 
 /// Follows what can overtake the action that is under way. It has its own view of what was seen, so
 /// that the worker's own is left to the worker.
@@ -166,6 +167,5 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     }
 }
 
-#[cfg(all(test, not(quorate_sim)))]
-#[path = "interrupt_test.rs"]
+#[cfg(test)]
 mod tests;

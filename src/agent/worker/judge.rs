@@ -2,17 +2,17 @@
 
 use std::time::Duration;
 
+use quorate_agent_rpc::Transport;
+use quorate_domain::alarm::{NoticeCode, bounded};
+use quorate_domain::reconcile::Process;
+use quorate_host::clock::Clock;
+use quorate_host::runtime::Runtime;
+use quorate_types::BootTime;
+use quorate_types::space::Level;
 use tracing::{debug, error, warn};
 
 use super::{QUICK, STARTUP_DEATHS_MAX, STARTUP_TROUBLE, Worker};
-use crate::agent::driver::Database;
-use crate::clock::Clock;
-use crate::domain::alarm::{NoticeCode, bounded};
-use crate::domain::reconcile::Process;
-use crate::domain::space::Level;
-use crate::domain::types::BootTime;
-use crate::runtime::Runtime;
-use crate::session::Transport;
+use crate::driver::Database;
 
 /// How long a server has to run until its ends count from the beginning.
 const STEADY: Duration = Duration::from_secs(30);

@@ -1,16 +1,17 @@
 //! The way to being primary, and what a primary does.
 
+use quorate_agent_rpc::Transport;
+use quorate_domain::observation::Confirmed;
+use quorate_domain::reconcile::Process;
+use quorate_domain::record::DataMark;
+use quorate_domain::state::ClusterState;
+use quorate_domain::sync::SyncConfig;
+use quorate_host::clock::Clock;
+use quorate_host::runtime::Runtime;
+use quorate_types::{BootTime, Epoch};
+
 use super::{QUICK, SLOW, Worker};
-use crate::agent::driver::{Database, Error, RunRole};
-use crate::clock::Clock;
-use crate::domain::observation::Confirmed;
-use crate::domain::reconcile::Process;
-use crate::domain::record::DataMark;
-use crate::domain::state::ClusterState;
-use crate::domain::sync::SyncConfig;
-use crate::domain::types::{BootTime, Epoch};
-use crate::runtime::Runtime;
-use crate::session::Transport;
+use crate::driver::{Database, Error, RunRole};
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     pub(super) async fn accept(&mut self, epoch: Epoch) -> Result<(), Error> {

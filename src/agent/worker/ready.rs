@@ -2,17 +2,18 @@
 
 use std::time::Duration;
 
+use quorate_agent_rpc::wire::{DrainRequest, TransportError};
+use quorate_agent_rpc::{Failure, Transport};
+use quorate_domain::desired::desired_on;
+use quorate_domain::reconcile::{Action, until_handover};
+use quorate_domain::state::ClusterState;
+use quorate_host::clock::Clock;
+use quorate_host::runtime::Runtime;
+use quorate_types::{BootTime, Epoch};
+
 use super::{NOT_READY, Pause, QUICK, Worker};
-use crate::agent::driver::{Database, Error, Unready};
-use crate::agent::poll::Snapshot;
-use crate::clock::Clock;
-use crate::domain::desired::desired_on;
-use crate::domain::reconcile::{Action, until_handover};
-use crate::domain::state::ClusterState;
-use crate::domain::types::{BootTime, Epoch};
-use crate::runtime::Runtime;
-use crate::session::wire::{DrainRequest, TransportError};
-use crate::session::{Failure, Transport};
+use crate::driver::{Database, Error, Unready};
+use crate::poll::Snapshot;
 
 /// How long a primary that is to end gets ready for that.
 const READY: Duration = Duration::from_secs(15);

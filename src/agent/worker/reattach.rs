@@ -2,20 +2,20 @@
 
 use std::time::Duration;
 
+use quorate_agent_rpc::Transport;
+use quorate_domain::lease::HolderLease;
+use quorate_domain::observation::Data;
+use quorate_domain::reconcile::Process;
+use quorate_domain::record::{DataMark, MemberRecord};
+use quorate_host::clock::Clock;
+use quorate_host::runtime::Runtime;
+use quorate_types::Epoch;
 use tracing::{error, info, warn};
 
 use super::Worker;
 use super::sight::Sight;
-use crate::agent::driver::{Database, Emptiness, Error, RunRole};
-use crate::agent::life::Life;
-use crate::clock::Clock;
-use crate::domain::lease::HolderLease;
-use crate::domain::observation::Data;
-use crate::domain::reconcile::Process;
-use crate::domain::record::{DataMark, MemberRecord};
-use crate::domain::types::Epoch;
-use crate::runtime::Runtime;
-use crate::session::Transport;
+use crate::driver::{Database, Emptiness, Error, RunRole};
+use crate::life::Life;
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     /// Reads the record, and attaches to what runs.

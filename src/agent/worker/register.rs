@@ -2,17 +2,17 @@
 
 use std::time::Duration;
 
+use quorate_agent_rpc::wire::{RegisterRequest, SessionError};
+use quorate_agent_rpc::{Failure, Transport};
+use quorate_domain::doctor::CONFIGURATION_DIFFERS;
+use quorate_domain::observation::Data;
+use quorate_domain::state::ClusterState;
+use quorate_host::clock::Clock;
+use quorate_host::runtime::Runtime;
 use tracing::error;
 
 use super::{REGISTER, Worker};
-use crate::agent::driver::Database;
-use crate::clock::Clock;
-use crate::domain::doctor::CONFIGURATION_DIFFERS;
-use crate::domain::observation::Data;
-use crate::domain::state::ClusterState;
-use crate::runtime::Runtime;
-use crate::session::wire::{RegisterRequest, SessionError};
-use crate::session::{Failure, Transport};
+use crate::driver::Database;
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     pub(super) async fn register(&mut self, state: Option<&ClusterState>) {

@@ -4,21 +4,21 @@
 
 use std::time::Duration;
 
+use quorate_agent_rpc::Transport;
+use quorate_domain::desired::{Desired, desired_on};
+use quorate_domain::flushed::{has_regressed, replayable};
+use quorate_domain::observation::Data;
+use quorate_domain::place::{Part, Reached, missing};
+use quorate_domain::reconcile::Process;
+use quorate_domain::record::DataMark;
+use quorate_domain::state::ClusterState;
+use quorate_host::clock::Clock;
+use quorate_host::runtime::Runtime;
+use quorate_types::{Epoch, Lsn};
 use tracing::{debug, warn};
 
 use super::{QUICK, Worker};
-use crate::agent::driver::{Database, Error, Position, Seen};
-use crate::clock::Clock;
-use crate::domain::desired::{Desired, desired_on};
-use crate::domain::flushed::{has_regressed, replayable};
-use crate::domain::observation::Data;
-use crate::domain::place::{Part, Reached, missing};
-use crate::domain::reconcile::Process;
-use crate::domain::record::DataMark;
-use crate::domain::state::ClusterState;
-use crate::domain::types::{Epoch, Lsn};
-use crate::runtime::Runtime;
-use crate::session::Transport;
+use crate::driver::{Database, Error, Position, Seen};
 
 /// How often it is written down how far the data is. What an old volume lacks of more than that is
 /// found out.

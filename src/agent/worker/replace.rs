@@ -4,26 +4,26 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_agent_rpc::Transport;
+use quorate_domain::alarm::{Alarm, AlarmCode, NoticeCode, bounded};
+use quorate_domain::desired::{Desired, FollowDuty, Upstream, desired_on};
+use quorate_domain::level::Level;
+use quorate_domain::mutant::{Mutant, without};
+use quorate_domain::observation::{AbandonedCopy, Condition, Data};
+use quorate_domain::record::{DataMark, MemberRecord};
+use quorate_domain::state::ClusterSpec;
+use quorate_host::clock::Clock;
+use quorate_host::runtime::{self, Runtime};
+use quorate_host::watch;
+use quorate_types::{Epoch, MemberName, NodeName};
 use tracing::{info, warn};
 
 use super::copy_failures::CopyFailures;
 use super::sight::Before;
 use super::{QUICK, SLOW, Worker};
-use crate::agent::driver::{Database, Error, Rewound};
-use crate::agent::life::Symptoms;
-use crate::agent::poll::Snapshot;
-use crate::clock::Clock;
-use crate::domain::alarm::{Alarm, AlarmCode, NoticeCode, bounded};
-use crate::domain::desired::{Desired, FollowDuty, Upstream, desired_on};
-use crate::domain::level::Level;
-use crate::domain::mutant::{Mutant, without};
-use crate::domain::observation::{AbandonedCopy, Condition, Data};
-use crate::domain::record::{DataMark, MemberRecord};
-use crate::domain::state::ClusterSpec;
-use crate::domain::types::{Epoch, MemberName, NodeName};
-use crate::runtime::{self, Runtime};
-use crate::session::Transport;
-use crate::watch;
+use crate::driver::{Database, Error, Rewound};
+use crate::life::Symptoms;
+use crate::poll::Snapshot;
 
 /// How long a standby may take to answer before it is copied.
 const QUESTION: Duration = Duration::from_secs(4);
@@ -47,7 +47,7 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     /// Ends when the state no longer asks for `duty`.
     pub(super) async fn overtaken(
         mut news: watch::Receiver<Arc<Snapshot>>,
-        (member, node): (crate::agent::Member, NodeName),
+        (member, node): (crate::Member, NodeName),
         duty: FollowDuty,
     ) {
         loop {

@@ -1,18 +1,18 @@
 //! Restored data that is to take the place of the member's own: see `domain::restore`.
 
+use quorate_agent_rpc::Transport;
+use quorate_domain::desired::Desired;
+use quorate_domain::observation::Restored;
+use quorate_domain::reconcile::Process;
+use quorate_domain::restore::{Task, task};
+use quorate_domain::state::ClusterState;
+use quorate_host::clock::Clock;
+use quorate_host::runtime::Runtime;
 use tracing::{info, warn};
 
 use super::{Pause, QUICK, SLOW, Worker};
-use crate::agent::driver::{Database, Error};
-use crate::agent::life::Symptoms;
-use crate::clock::Clock;
-use crate::domain::desired::Desired;
-use crate::domain::observation::Restored;
-use crate::domain::reconcile::Process;
-use crate::domain::restore::{Task, task};
-use crate::domain::state::ClusterState;
-use crate::runtime::Runtime;
-use crate::session::Transport;
+use crate::driver::{Database, Error};
+use crate::life::Symptoms;
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     /// Does what a restore asks of the member before anything else.

@@ -1,17 +1,17 @@
 //! The end of a member that was removed, or whose cluster was: PostgreSQL is shut down cleanly, and
 //! the data kept.
 
+use quorate_agent_rpc::Transport;
+use quorate_domain::desired::Desired;
+use quorate_domain::reconcile::{Action, Process, reconcile};
+use quorate_domain::state::ClusterState;
+use quorate_host::clock::Clock;
+use quorate_host::runtime::Runtime;
+use quorate_types::BootTime;
 use tracing::warn;
 
 use super::{Pause, SLOW, TICK, Worker};
-use crate::agent::driver::Database;
-use crate::clock::Clock;
-use crate::domain::desired::Desired;
-use crate::domain::reconcile::{Action, Process, reconcile};
-use crate::domain::state::ClusterState;
-use crate::domain::types::BootTime;
-use crate::runtime::Runtime;
-use crate::session::Transport;
+use crate::driver::Database;
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     /// One step towards being stopped, and staying so.

@@ -1,13 +1,14 @@
 //! What the leader is told of PostgreSQL's settings, and the restart that they can need.
 
+use quorate_agent_rpc::Transport;
+use quorate_domain::alarm::NoticeCode;
+use quorate_domain::specification::SettingsReport;
+use quorate_domain::state::ClusterState;
+use quorate_host::clock::Clock;
+use quorate_host::runtime::Runtime;
+
 use super::{Pause, UPKEEP_EVERY, Worker};
-use crate::agent::driver::Database;
-use crate::clock::Clock;
-use crate::domain::alarm::NoticeCode;
-use crate::domain::specification::SettingsReport;
-use crate::domain::state::ClusterState;
-use crate::runtime::Runtime;
-use crate::session::Transport;
+use crate::driver::Database;
 
 impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     pub(super) fn note_settings(&self, settings: SettingsReport) {

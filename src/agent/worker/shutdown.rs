@@ -3,18 +3,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_agent_rpc::Transport;
+use quorate_domain::desired::{Desired, desired_on};
+use quorate_domain::mutant::{Mutant, without};
+use quorate_domain::reconcile::{EndReason, Process};
+use quorate_host::clock::Clock;
+use quorate_host::runtime::Runtime;
+use quorate_types::{Epoch, MemberName};
 use tracing::warn;
 
 use super::{BACKOFF_MIN, FAREWELL, Pause, QUICK, Running, SLOW, Worker};
-use crate::agent::driver::{Asked, Database, Emptiness, Error, Tree};
-use crate::agent::shared::Inner;
-use crate::clock::Clock;
-use crate::domain::desired::{Desired, desired_on};
-use crate::domain::mutant::{Mutant, without};
-use crate::domain::reconcile::{EndReason, Process};
-use crate::domain::types::{Epoch, MemberName};
-use crate::runtime::Runtime;
-use crate::session::Transport;
+use crate::driver::{Asked, Database, Emptiness, Error, Tree};
+use crate::shared::Inner;
 
 /// Longest pause before a server is started again that ends each time. What is asked of the member
 /// ends it, and so does another specification.

@@ -5,22 +5,22 @@
 
 use std::time::Duration;
 
+use quorate_agent_rpc::Transport;
+use quorate_domain::desired::Desired;
+use quorate_domain::level::Level;
+use quorate_domain::observation::Data;
+use quorate_domain::operation::wished;
+use quorate_domain::place::{Absence, Place, Reached, absence, is_given_up, missing};
+use quorate_domain::reconcile::{Action, Process};
+use quorate_domain::record::{DataMark, MemberRecord};
+use quorate_domain::state::{ClusterState, Operation};
+use quorate_host::clock::Clock;
+use quorate_host::runtime::Runtime;
+use quorate_types::{Epoch, SystemId};
 use tracing::{info, warn};
 
 use super::{QUICK, Worker};
-use crate::agent::driver::{Database, Error};
-use crate::clock::Clock;
-use crate::domain::desired::Desired;
-use crate::domain::level::Level;
-use crate::domain::observation::Data;
-use crate::domain::operation::wished;
-use crate::domain::place::{Absence, Place, Reached, absence, is_given_up, missing};
-use crate::domain::reconcile::{Action, Process};
-use crate::domain::record::{DataMark, MemberRecord};
-use crate::domain::state::{ClusterState, Operation};
-use crate::domain::types::{Epoch, SystemId};
-use crate::runtime::Runtime;
-use crate::session::Transport;
+use crate::driver::{Database, Error};
 
 /// How long the operator's word is left to members whose data counts without it.
 const COUNTED_FIRST: Duration = Duration::from_secs(10);
@@ -332,6 +332,5 @@ impl<RT: Runtime, T: Transport, D: Database, C: Clock> Worker<RT, T, D, C> {
     }
 }
 
-#[cfg(all(test, not(quorate_sim)))]
-#[path = "sight_test.rs"]
+#[cfg(test)]
 mod tests;

@@ -1,24 +1,24 @@
 //! Beginnings: `initdb`, starts, seals, and following.
 
+use quorate_agent_rpc::Transport;
+use quorate_domain::alarm::NoticeCode;
+use quorate_domain::desired::FollowDuty;
+use quorate_domain::observation::{Condition, Data, Sealed};
+use quorate_domain::reconcile::Process;
+use quorate_domain::record::DataMark;
+use quorate_domain::state::ClusterState;
+use quorate_host::clock::Clock;
+use quorate_host::runtime::Runtime;
+use quorate_types::{BootTime, Epoch, Lsn};
 use tracing::{error, warn};
 
 use super::{
     BACKOFF_MAX, FIRST_EPOCH, Pause, QUICK, REST_AFTER, SEAL, SEAL_MAX, SLOW, Sealing, UPSTREAM,
     Worker,
 };
-use crate::agent::driver::{Database, Error, RunRole, Seen, StartMode, Started};
-use crate::agent::hooks::Hook;
-use crate::agent::life::Life;
-use crate::clock::Clock;
-use crate::domain::alarm::NoticeCode;
-use crate::domain::desired::FollowDuty;
-use crate::domain::observation::{Condition, Data, Sealed};
-use crate::domain::reconcile::Process;
-use crate::domain::record::DataMark;
-use crate::domain::state::ClusterState;
-use crate::domain::types::{BootTime, Epoch, Lsn};
-use crate::runtime::Runtime;
-use crate::session::Transport;
+use crate::driver::{Database, Error, RunRole, Seen, StartMode, Started};
+use crate::hooks::Hook;
+use crate::life::Life;
 
 /// What a standby has to know of its stream beside whom it follows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -2,20 +2,21 @@
 
 use std::time::Duration;
 
+use quorate_agent_rpc::Transport;
+use quorate_domain::alarm::{AlarmCode, NoticeCode};
+use quorate_domain::desired::{Desired, FollowDuty, desired_on};
+use quorate_domain::observation::Reloaded;
+use quorate_domain::reconcile::Process;
+use quorate_domain::record::DataMark;
+use quorate_domain::state::ClusterState;
+use quorate_host::clock::Clock;
+use quorate_host::runtime::Runtime;
+use quorate_types::space::Level;
+use quorate_types::{Epoch, Lsn, MemberName};
+
 use super::{Pause, QUICK, TICK, UPKEEP_EVERY, Worker};
-use crate::agent::driver::{Database, Error, Other, Seen, UPKEEP_ALARMS, Upkeep, UpkeepDuty};
-use crate::agent::poll::Snapshot;
-use crate::clock::Clock;
-use crate::domain::alarm::{AlarmCode, NoticeCode};
-use crate::domain::desired::{Desired, FollowDuty, desired_on};
-use crate::domain::observation::Reloaded;
-use crate::domain::reconcile::Process;
-use crate::domain::record::DataMark;
-use crate::domain::space::Level;
-use crate::domain::state::ClusterState;
-use crate::domain::types::{Epoch, Lsn, MemberName};
-use crate::runtime::Runtime;
-use crate::session::Transport;
+use crate::driver::{Database, Error, Other, Seen, UPKEEP_ALARMS, Upkeep, UpkeepDuty};
+use crate::poll::Snapshot;
 
 /// The kinds of alarms that only a primary has.
 const PRIMARY_ALARMS: &[AlarmCode] = &[

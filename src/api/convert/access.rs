@@ -1,7 +1,7 @@
 //! Who may do what, as the API shows it.
 
-use crate::domain::access::{Access, Encryption, Role};
-use crate::pb::v1;
+use quorate_domain::access::{Access, Encryption, Role};
+use quorate_pb::v1;
 
 /// What is agreed on, and the nodes that the leader speaks with in clear text.
 pub fn access(access: &Access, plain: Vec<String>) -> v1::GetAccessResponse {

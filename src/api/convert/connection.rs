@@ -1,7 +1,7 @@
 //! How to connect to a cluster.
 
-use crate::domain::ClusterState;
-use crate::pb::v1;
+use quorate_domain::ClusterState;
+use quorate_pb::v1;
 
 /// Every member's address: the primary's first, then by name. While there is no primary, the
 /// member that holds or held the newest epoch comes first. A member whose address is not

@@ -1,11 +1,12 @@
 //! A cluster at a glance.
 
+use quorate_domain::doctor::{self, Diagnosis, Patient, Severity};
+use quorate_domain::glance::{self, Glance, Standing, Takeover};
+use quorate_domain::plan::{Finding, Successor, successors};
+use quorate_domain::state::ClusterState;
+use quorate_pb::v1;
+
 use super::history::close_reason;
-use crate::domain::doctor::{self, Diagnosis, Patient, Severity};
-use crate::domain::glance::{self, Glance, Standing, Takeover};
-use crate::domain::plan::{Finding, Successor, successors};
-use crate::domain::state::ClusterState;
-use crate::pb::v1;
 
 /// What the leader of the control plane sees of a cluster at a glance.
 pub fn glance(p: &Patient<'_>, findings: &[Finding]) -> v1::Glance {

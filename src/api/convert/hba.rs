@@ -2,8 +2,8 @@
 
 use std::net::IpAddr;
 
-use crate::domain::specification::access;
-use crate::pb::v1;
+use quorate_domain::specification::access;
+use quorate_pb::v1;
 
 /// The rule for TCP connections that members write if the operator has given none.
 const DEFAULT_RULE: &str = "host all all all scram-sha-256";

@@ -1,11 +1,12 @@
 //! Events: the typed form for programs, and one sentence for people.
 
+use quorate_domain::event::{AtStake, Event, EventKind};
+use quorate_domain::state::{CloseReason, Outcome};
+use quorate_pb::v1;
+use v1::event::Kind;
+
 use super::spec::{changes_text, past_changes};
 use super::{lsn, operation, rescue, sync_config};
-use crate::domain::event::{AtStake, Event, EventKind};
-use crate::domain::state::{CloseReason, Outcome};
-use crate::pb::v1;
-use v1::event::Kind;
 
 /// An event of a cluster's history.
 pub fn event(event: &Event) -> v1::Event {
@@ -336,10 +337,10 @@ fn text(kind: &EventKind) -> String {
         }
         EventKind::OperationStarted { operation: id, kind, by } => {
             let told = operation::kind(kind);
-            let name = crate::pb::text::of::<v1::OperationKind>(told.kind.into());
+            let name = quorate_pb::text::of::<v1::OperationKind>(told.kind.into());
             let later = match told.later {
                 v1::OperationKind::Unspecified => String::new(),
-                later => format!(" {}", crate::pb::text::of::<v1::OperationKind>(later.into())),
+                later => format!(" {}", quorate_pb::text::of::<v1::OperationKind>(later.into())),
             };
             let given = |word: &str, name: &str| match name {
                 "" => String::new(),

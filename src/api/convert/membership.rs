@@ -1,10 +1,10 @@
 //! Members and clusters that come and go.
 
-use crate::domain::clusters::RemovedCluster;
-use crate::domain::membership::Removed;
-use crate::domain::state::ClusterState;
-use crate::domain::types::{ClusterName, MemberName};
-use crate::pb::v1;
+use quorate_domain::clusters::RemovedCluster;
+use quorate_domain::membership::Removed;
+use quorate_domain::state::ClusterState;
+use quorate_pb::v1;
+use quorate_types::{ClusterName, MemberName};
 
 fn count(n: usize) -> u32 {
     u32::try_from(n).unwrap_or(u32::MAX)

@@ -1,13 +1,13 @@
 //! Operations.
 
-use crate::domain::observation::Observations;
-use crate::domain::operation::{self, Later};
-use crate::domain::plan;
-use crate::domain::state::{
+use quorate_domain::observation::Observations;
+use quorate_domain::operation::{self, Later};
+use quorate_domain::plan;
+use quorate_domain::state::{
     ClusterState, FinishedOperation, Operation, OperationKind, Outcome, Paused,
 };
-use crate::domain::types::ClusterName;
-use crate::pb::v1;
+use quorate_pb::v1;
+use quorate_types::ClusterName;
 
 /// The operation of that number, under way, scheduled or ended; `None` where there is none or it
 /// is forgotten. `seen` is what its progress is told by, on the leader.

@@ -1,9 +1,9 @@
 //! A recovery of the control plane: its events, typed and as sentences.
 
-use crate::domain::event::EventKind;
-use crate::domain::rescue::Source;
-use crate::domain::types::MemberName;
-use crate::pb::v1;
+use quorate_domain::event::EventKind;
+use quorate_domain::rescue::Source;
+use quorate_pb::v1;
+use quorate_types::MemberName;
 use v1::event::Kind;
 
 fn name(source: Source) -> &'static str {

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use crate::domain::catalogue::Catalogue;
-use crate::domain::observation::Observations;
-use crate::domain::specification::{
+use quorate_domain::catalogue::Catalogue;
+use quorate_domain::observation::Observations;
+use quorate_domain::specification::{
     DatabaseSpec, PendingSetting, RefusedSpec, RoleSpec, SpecChange, SpecRevision,
 };
-use crate::domain::state::{ClusterSpec, ClusterState, SynchronousMode};
-use crate::pb::v1;
+use quorate_domain::state::{ClusterSpec, ClusterState, SynchronousMode};
+use quorate_pb::v1;
 
 pub(super) fn mode(mode: SynchronousMode) -> v1::SyncMode {
     match mode {
@@ -163,7 +163,7 @@ pub(super) fn refused(refused: &RefusedSpec) -> v1::RefusedSpec {
 
 /// How far each registered member is with the specification in force.
 pub fn member_settings(state: &ClusterState, seen: &Observations) -> Vec<v1::MemberSettings> {
-    let of = |member: &crate::domain::types::MemberName| {
+    let of = |member: &quorate_types::MemberName| {
         let report = seen.members.get(member).map(|o| &o.report.settings);
         v1::MemberSettings {
             member: member.to_string(),

@@ -2,19 +2,20 @@
 
 use std::time::Duration;
 
+use quorate_domain::alarm::AlarmCode;
+use quorate_domain::backup::Coverage;
+use quorate_domain::desired::{Desired, desired};
+use quorate_domain::lease::Timing;
+use quorate_domain::observation::{Condition, Data, Fencing, Observations, PrimaryView, Progress};
+use quorate_domain::present::{Hearing, Present};
+use quorate_domain::standby::{Following, StandbyCluster};
+use quorate_domain::state::{ClusterSpec, ClusterState, Member, Phase, Stage, Tags, Tenure};
+use quorate_pb::v1::{self, MemberRole};
+use quorate_types::space::{Aside, Level, Space};
+use quorate_types::{BootTime, ClusterName, Epoch, Lsn, MemberName, WallMillis};
+
 use super::history::{close_reason, close_text};
 use super::{lsn, millis, operation, sync_config};
-use crate::domain::alarm::AlarmCode;
-use crate::domain::backup::Coverage;
-use crate::domain::desired::{Desired, desired};
-use crate::domain::lease::Timing;
-use crate::domain::observation::{Condition, Data, Fencing, Observations, PrimaryView, Progress};
-use crate::domain::present::{Hearing, Present};
-use crate::domain::space::{Aside, Level, Space};
-use crate::domain::standby::{Following, StandbyCluster};
-use crate::domain::state::{ClusterSpec, ClusterState, Member, Phase, Stage, Tags, Tenure};
-use crate::domain::types::{BootTime, ClusterName, Epoch, Lsn, MemberName, WallMillis};
-use crate::pb::v1::{self, MemberRole};
 
 /// What the leader has seen of one cluster. Other nodes have none.
 #[derive(Debug, Clone, Copy)]
@@ -488,6 +489,6 @@ fn timing(timing: &Timing) -> v1::Timing {
     }
 }
 
-fn lineage_entry(entry: &crate::domain::lineage::Entry) -> v1::LineageEntry {
+fn lineage_entry(entry: &quorate_domain::lineage::Entry) -> v1::LineageEntry {
     v1::LineageEntry { epoch: entry.epoch.0, start_lsn: entry.start.to_string() }
 }

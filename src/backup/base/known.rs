@@ -194,10 +194,10 @@ impl Shelf {
 
 #[cfg(test)]
 mod tests {
-    use quorate_domain::types::{Lsn, SystemId, Timeline, WallMillis};
+    use quorate_types::{Lsn, SystemId, Timeline, WallMillis};
 
-    use super::super::manifest::{Entry, List, Summary};
     use super::*;
+    use crate::base::manifest::{Entry, List, Summary};
 
     #[test]
     fn all_is_read_after_a_backup_with_a_damaged_page() {

@@ -7,7 +7,7 @@ use std::path::{Component, Path};
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
-use quorate_domain::types::{Lsn, SystemId, Timeline, WallMillis};
+use quorate_types::{Lsn, SystemId, Timeline, WallMillis};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 

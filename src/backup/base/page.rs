@@ -1,7 +1,7 @@
 //! Pages of PostgreSQL, as far as a backup has to know them (PostgreSQL's `storage/bufpage.h` and
 //! `storage/checksum_impl.h`).
 
-use quorate_domain::types::Lsn;
+use quorate_types::Lsn;
 
 use super::part::BLOCK;
 

@@ -5,7 +5,7 @@ use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::time::Duration;
 
-use quorate_domain::types::Lsn;
+use quorate_types::Lsn;
 
 use super::page;
 use super::part::{BLOCK, PART};

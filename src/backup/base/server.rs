@@ -3,7 +3,7 @@
 use std::future::Future;
 use std::time::Duration;
 
-use quorate_domain::types::{Lsn, SystemId, Timeline, WallMillis};
+use quorate_types::{Lsn, SystemId, Timeline, WallMillis};
 use tokio_postgres::{Client, Row};
 
 use super::Error;

@@ -1,13 +1,12 @@
 //! The threads that read, compare, seal and write.
 
 use std::collections::{BTreeSet, VecDeque};
-
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use quorate_domain::types::Lsn;
 use quorate_postgres::os_user::{OsUser, humble};
+use quorate_types::Lsn;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tracing::warn;

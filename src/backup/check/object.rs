@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use quorate_domain::types::WallMillis;
+use quorate_types::WallMillis;
 
 use crate::base::manifest;
 use crate::base::pack::{self, Contents};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_domain::types::{Lsn, WallMillis};
+use quorate_types::{Lsn, WallMillis};
 use serde::{Deserialize, Serialize};
 
 use crate::keep::{Place, RangeEnd, RestorableRange};

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use quorate_domain::types::WallMillis;
+use quorate_types::WallMillis;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until};
 
@@ -462,8 +462,7 @@ impl<'a> Scan<'a> {
                 spawn_blocking(move || merge_pack(&seal, &id, &damaged)).await.ok()?
             }
             ("timeline", number) => {
-                let timeline =
-                    quorate_domain::types::Timeline(u32::from_str_radix(number, 16).ok()?);
+                let timeline = quorate_types::Timeline(u32::from_str_radix(number, 16).ok()?);
                 let sites = self.place.sites.available();
                 let history =
                     log::usable_ancestry(&sites, &self.place.seal, timeline).await.ok()?;

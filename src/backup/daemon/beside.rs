@@ -1,12 +1,11 @@
 //! Directories beside the data, which belong to PostgreSQL's user. What is in them is touched with the rights of that user
 //! alone: a link that it plants leads nowhere that it could not go itself.
 
-use std::fs;
-use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
+use std::{fs, io};
 
-use crate::postgres::os_user::OsUser;
+use quorate_postgres::os_user::OsUser;
 
 /// Makes a directory for the user alone, if it is not there.
 ///

@@ -6,19 +6,19 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quorate_backup::keep::due::{self, Look, Turn};
-use quorate_backup::log::now;
+use quorate_client::Client;
+use quorate_config::Config;
+use quorate_domain::backup::Ran;
+use quorate_host::small_file;
+use quorate_pb::v1::{self, MemberRole};
+use quorate_postgres::os_user::{Command, OsUser};
+use quorate_types::WallMillis;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-use crate::client::Client;
-use crate::config::{self, Config};
-use crate::domain::backup::Ran;
-use crate::domain::types::WallMillis;
-use crate::pb::v1::{self, MemberRole};
-use crate::postgres::os_user::{Command, OsUser};
-use crate::small_file;
+use crate::keep::due::{self, Look, Turn};
+use crate::log::now;
 
 /// How often the control plane is asked.
 const LOOK: Duration = Duration::from_secs(10);
@@ -49,7 +49,11 @@ pub struct Order {
 
 impl Order {
     /// That of a member; `None` if there is no command, or nothing is to run by itself.
-    pub fn of(member: &config::Member, config: &Config, backup: &config::Backup) -> Option<Self> {
+    pub fn of(
+        member: &quorate_config::Member,
+        config: &Config,
+        backup: &quorate_config::Backup,
+    ) -> Option<Self> {
         Some(Self {
             command: backup.command.clone()?,
             limit: Duration::from_secs(backup.command_hours_max * 3600),

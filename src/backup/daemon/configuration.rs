@@ -6,21 +6,21 @@
 use std::path::Path;
 use std::time::Duration;
 
-use quorate_backup::configuration::{self, Newest};
-use quorate_backup::keep::{Member, Place};
-use quorate_backup::{Sites, log};
+use quorate_api::convert;
+use quorate_client::{Client, Connection};
+use quorate_domain::level::Level;
+use quorate_domain::specification::{Destination, STORED_FILE, StoredSpec};
+use quorate_domain::state::ClusterSpec;
+use quorate_pb::v1;
+use quorate_postgres::os_user::OsUser;
+use quorate_postgres::{conf, files};
+use quorate_types::Epoch;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-use crate::client::{self, Client, Connection};
-use crate::convert;
-use crate::domain::level::Level;
-use crate::domain::specification::{Destination, STORED_FILE, StoredSpec};
-use crate::domain::state::ClusterSpec;
-use crate::domain::types::Epoch;
-use crate::pb::v1;
-use crate::postgres::os_user::OsUser;
-use crate::postgres::{conf, files};
+use crate::configuration::{self, Newest};
+use crate::keep::{Member, Place};
+use crate::{Sites, log};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often the primary's node asks for the revision, and how often any other node does.
@@ -33,7 +33,7 @@ const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(60);
 pub enum Error {
     /// The control plane did not answer.
     #[error(transparent)]
-    ControlPlane(#[from] client::Error),
+    ControlPlane(#[from] quorate_client::Error),
     /// Its answer is of a version that this one does not understand.
     #[error("the control plane sent a cluster configuration that this version cannot read")]
     Unreadable,
@@ -42,7 +42,7 @@ pub enum Error {
     NotOwner,
     /// The repository failed.
     #[error(transparent)]
-    Repository(#[from] quorate_backup::Error),
+    Repository(#[from] crate::Error),
     /// A parameter cannot be written to a file.
     #[error("the stored cluster configuration is invalid: {0}")]
     Parameter(#[from] conf::Error),

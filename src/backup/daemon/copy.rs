@@ -5,30 +5,26 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::fs;
-use std::io;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+use std::{fs, io};
 
-use quorate_backup::Sites;
-use quorate_backup::base::{Backups, Progress};
-use quorate_backup::keep::{Member, Place};
-use quorate_backup::log::{self, Gatherer, Reach};
-use quorate_backup::restore::{self, Target, find, tablespaces};
+use quorate_config::Config;
+use quorate_postgres::binaries::Binaries;
+use quorate_postgres::os_user::OsUser;
+use quorate_postgres::wal::Segment;
+use quorate_postgres::{controldata, files, history, standalone};
+use quorate_types::{Lsn, Timeline};
 use tokio::time::sleep;
 
-use crate::config::{self, Config};
-use crate::domain::types::{Lsn, Timeline};
-use crate::postgres::binaries::Binaries;
-use crate::postgres::controldata;
-use crate::postgres::files;
-use crate::postgres::history;
-use crate::postgres::os_user::OsUser;
-use crate::postgres::standalone;
-use crate::postgres::wal::Segment;
+use crate::Sites;
+use crate::base::{Backups, Progress};
+use crate::keep::{Member, Place};
+use crate::log::{self, Gatherer, Reach};
+use crate::restore::{self, Target, find, tablespaces};
 
 /// How often is said how far it is.
 const SAY: Duration = Duration::from_millis(500);
@@ -76,7 +72,7 @@ pub enum Error {
     Useless(String),
     /// The sites.
     #[error(transparent)]
-    Site(#[from] quorate_backup::Error),
+    Site(#[from] crate::Error),
     /// The files.
     #[error(transparent)]
     Restore(#[from] restore::Error),
@@ -119,7 +115,7 @@ pub async fn copy(config: &Config, order: &Order) -> Result<(), Error> {
     if let Some(commands) = &backup.restore {
         return super::tool::copy(commands, own, &user, order).await;
     }
-    quorate_backup::spare_memory();
+    crate::spare_memory();
     let (sites, progress) = (super::sites(backup)?, Arc::new(Progress::default()));
     let copied = async {
         let place = Place::read_for(&member, &order.system, &sites).await?;
@@ -134,7 +130,7 @@ pub async fn copy(config: &Config, order: &Order) -> Result<(), Error> {
 async fn from_sites(
     config: &Config,
     order: &Order,
-    (own, user): (&config::Member, &OsUser),
+    (own, user): (&quorate_config::Member, &OsUser),
     (place, threads): (&Place, usize),
     progress: &Arc<Progress>,
 ) -> Result<(), Error> {

@@ -11,13 +11,13 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::ExitCode;
 
-use quorate_backup::log::Gatherer;
+use quorate_postgres::wal::Segment;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixListener;
 
 use super::limits::Limits;
 use super::recover::{Order, Watched};
-use crate::postgres::wal::Segment;
+use crate::log::Gatherer;
 
 const HERE: u8 = b'+';
 const NONE: u8 = b'-';

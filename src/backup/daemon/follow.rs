@@ -11,11 +11,18 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use quorate_backup::Sites;
-use quorate_backup::base::{Backups, Summary};
-use quorate_backup::keep::{End, Member, Place};
-use quorate_backup::log::{Reach, now};
-use quorate_backup::restore::{self, Target, choose, find};
+use quorate_client::Client;
+use quorate_domain::backup::{Coverage, Note};
+use quorate_domain::lineage::{Lineage, Relation};
+use quorate_domain::state::ClusterSpec;
+use quorate_host::small_file;
+use quorate_pb::v1::{self, ClusterPhase};
+use quorate_postgres::adopt::end_of_checkpoint;
+use quorate_postgres::binaries::Binaries;
+use quorate_postgres::controldata::{self, ClusterState, ControlData, DataDirectory};
+use quorate_postgres::history::{self, History};
+use quorate_postgres::os_user::OsUser;
+use quorate_types::{Epoch, Lsn, WallMillis};
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
@@ -26,20 +33,11 @@ use super::promotion;
 use super::recover::{self, Order, Watched};
 use super::spool::is_in_use;
 use super::stream::Stream;
-use crate::client::{self, Client};
-use crate::config;
-use crate::domain::backup::{Coverage, Note};
-use crate::domain::lineage::{Lineage, Relation};
-use crate::domain::state::ClusterSpec;
-use crate::domain::types::{Epoch, Lsn, WallMillis};
-use crate::pb::v1::{self, ClusterPhase};
-use crate::postgres::adopt::end_of_checkpoint;
-use crate::postgres::binaries::Binaries;
-use crate::postgres::controldata::{self, ClusterState, ControlData, DataDirectory};
-use crate::postgres::history::{self, History};
-use crate::postgres::os_user::OsUser;
-
-use crate::small_file;
+use crate::Sites;
+use crate::base::{Backups, Summary};
+use crate::keep::{End, Member, Place};
+use crate::log::{Reach, now};
+use crate::restore::{self, Target, choose, find};
 
 /// How often the control plane is asked whether the member still follows.
 const CONTROL_INTERVAL: Duration = Duration::from_secs(3);
@@ -58,7 +56,7 @@ const FAILURES_MAX: u32 = 2;
 /// One member that follows.
 pub(super) struct Follower {
     pub(super) member: Member,
-    pub(super) own: config::Member,
+    pub(super) own: quorate_config::Member,
     pub(super) threads: usize,
     pub(super) sites: Sites,
     /// The file with the printed key. It is read for each attempt, so a new key needs no restart.
@@ -105,7 +103,7 @@ struct Course {
     leader: String,
     reach: Reach,
     window: (WallMillis, WallMillis),
-    base: Option<crate::domain::backup::Base>,
+    base: Option<quorate_domain::backup::Base>,
     backups: Vec<Summary>,
 }
 
@@ -172,8 +170,9 @@ pub(super) fn end(endpoints: Vec<String>, follows: bool) -> End {
                 dry_run: false,
             };
             let Ok(mut client) = Client::new(&endpoints, REQUEST_TIMEOUT) else { return };
-            let call =
-                |mut c: client::Connection, request| async move { c.remove_cluster(request).await };
+            let call = |mut c: quorate_client::Connection, request| async move {
+                c.remove_cluster(request).await
+            };
             if let Err(error) = client.ask(false, &request, call).await {
                 warn!(%error, "the cluster does not end here yet");
             }
@@ -317,8 +316,7 @@ impl Follower {
             return Ok(());
         };
         // After a demotion the agent may still be stopping its server. The agent reports any other server.
-        if is_in_use(&self.own.data_dir)
-            && quorate_backup::restore::server_in(&self.own.data_dir).is_some()
+        if is_in_use(&self.own.data_dir) && crate::restore::server_in(&self.own.data_dir).is_some()
         {
             return Ok(());
         }
@@ -422,7 +420,7 @@ impl Follower {
         if !data.join("global/pg_control").exists() {
             return Ok(None);
         }
-        let major = crate::postgres::binaries::major_of(data);
+        let major = quorate_postgres::binaries::major_of(data);
         let binaries =
             Binaries::find(self.own.bin_dir.as_deref(), major, user).await.map_err(text)?;
         match controldata::inspect(&binaries, user, data).await.map_err(text)? {
@@ -471,7 +469,7 @@ impl Follower {
         let backups = Backups::read(&place.sites, &place.seal).await.map_err(text)?.readable;
         let choice = choose(&backups, &reach, &Target::Latest).map_err(text)?;
         let window = choice.window.times;
-        let base = crate::domain::backup::Base {
+        let base = quorate_domain::backup::Base {
             ended: choice.backup.ended,
             bytes: choice.backup.data_bytes,
         };
@@ -502,8 +500,9 @@ impl Follower {
 
 #[cfg(test)]
 mod tests {
+    use quorate_types::Timeline;
+
     use super::*;
-    use crate::domain::types::Timeline;
 
     #[test]
     fn an_epoch_of_the_same_number_is_not_the_same_log() {

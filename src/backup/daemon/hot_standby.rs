@@ -9,12 +9,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use quorate_domain::state::ClusterSpec;
+use quorate_postgres::connect::Target;
+use quorate_postgres::os_user::OsUser;
+use quorate_postgres::{conf, files, tls};
+
 use super::recover::{SOURCE, server_at};
-use crate::config;
-use crate::domain::state::ClusterSpec;
-use crate::postgres::connect::Target;
-use crate::postgres::os_user::OsUser;
-use crate::postgres::{conf, files, tls};
 
 const CONFIG_FILE: &str = "standby.conf";
 const HBA_FILE: &str = "standby_hba.conf";
@@ -60,7 +60,7 @@ pub(super) enum Mode {
 
 /// One run of the server.
 pub(super) struct HotStandby<'a> {
-    pub(super) member: &'a config::Member,
+    pub(super) member: &'a quorate_config::Member,
     /// The member's state directory, where its agent keeps the certificate.
     pub(super) state_dir: &'a Path,
     pub(super) user: &'a OsUser,

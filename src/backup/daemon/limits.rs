@@ -5,9 +5,10 @@
 
 use std::collections::BTreeMap;
 
+use quorate_postgres::controldata::{self, Error};
+use quorate_postgres::standalone::Settings;
+
 use super::recover::Order;
-use crate::postgres::controldata::{self, Error};
-use crate::postgres::standalone::Settings;
 
 /// Only a hot standby needs it. Any other replay runs no background workers.
 const WORKERS: &str = "max_worker_processes";

@@ -2,16 +2,16 @@
 
 use std::path::Path;
 
-use quorate_backup::log::Reach;
-use quorate_backup::restore::{Target, server_in};
+use quorate_postgres::controldata::{ClusterState, ControlData};
+use quorate_postgres::files;
+use quorate_postgres::os_user::OsUser;
+use quorate_postgres::standalone::PAUSED_FILE;
+use quorate_types::{Lsn, SystemId, Timeline};
 use serde::{Deserialize, Serialize};
 
 use super::recover::Order;
-use crate::domain::types::{Lsn, SystemId, Timeline};
-use crate::postgres::controldata::{ClusterState, ControlData};
-use crate::postgres::files;
-use crate::postgres::os_user::OsUser;
-use crate::postgres::standalone::PAUSED_FILE;
+use crate::log::Reach;
+use crate::restore::{Target, server_in};
 
 /// Where a restore has paused. Every replay removes this record before it starts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -76,9 +76,8 @@ impl Paused {
 
 #[cfg(test)]
 mod tests {
-    use quorate_backup::restore::WallMicros;
-
     use super::*;
+    use crate::restore::WallMicros;
 
     #[test]
     fn a_replay_continues_only_to_a_target_that_is_certainly_ahead() {

@@ -12,17 +12,16 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use quorate_backup::keep::Place;
+use quorate_domain::state::ClusterSpec;
+use quorate_postgres::sql::Session;
+use quorate_postgres::{connect, controldata};
+use quorate_types::Lsn;
 use tokio::time::{Instant, sleep};
 
 use super::hot_standby::{HotStandby, Mode, raise};
 use super::recover::{self, Order, Watched};
 use super::replay_state::{Progress, Sample};
-use crate::config;
-use crate::domain::state::ClusterSpec;
-use crate::domain::types::Lsn;
-use crate::postgres::sql::Session;
-use crate::postgres::{connect, controldata};
+use crate::keep::Place;
 
 /// Lock files in the member's state directory. Locks end with their process, so a killed promotion leaves nothing.
 const PROMOTION_LOCK: &str = "promotion.lock";
@@ -124,7 +123,7 @@ impl FollowerPause {
 #[derive(Debug)]
 pub struct Rehearsal<'a> {
     /// The member.
-    pub member: &'a config::Member,
+    pub member: &'a quorate_config::Member,
     /// Its state directory.
     pub state_dir: &'a Path,
     /// The configuration that the cluster will have.

@@ -14,9 +14,15 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use quorate_backup::keep::Place;
-use quorate_backup::log::{self, DamageStop, Gatherer};
-use quorate_backup::restore::{Recovery, Target, Then, running, server_in};
+use quorate_postgres::access::{Access, DATABASE};
+use quorate_postgres::binaries::Binaries;
+use quorate_postgres::connect::Target as Server;
+use quorate_postgres::credentials::{Login, Password};
+use quorate_postgres::cut::{cut, cut_ancestors};
+use quorate_postgres::os_user::{Command, OsUser};
+use quorate_postgres::sql::Session;
+use quorate_postgres::{conf, controldata, files, outlying, standalone};
+use quorate_types::{Lsn, Timeline};
 use tokio::net::UnixListener;
 use tokio::sync::Notify;
 use tokio::time::sleep;
@@ -24,19 +30,9 @@ use tokio::time::sleep;
 use super::limits::Limits;
 use super::paused::Paused;
 use super::{SUPERUSER, beside, fetch, spool};
-use crate::domain::types::{Lsn, Timeline};
-use crate::postgres::access::{Access, DATABASE};
-use crate::postgres::binaries::Binaries;
-use crate::postgres::conf;
-use crate::postgres::connect::Target as Server;
-use crate::postgres::controldata;
-use crate::postgres::credentials::{Login, Password};
-use crate::postgres::cut::{cut, cut_ancestors};
-use crate::postgres::files;
-use crate::postgres::os_user::{Command, OsUser};
-use crate::postgres::outlying;
-use crate::postgres::sql::Session;
-use crate::postgres::standalone;
+use crate::keep::Place;
+use crate::log::{self, DamageStop, Gatherer};
+use crate::restore::{Recovery, Target, Then, running, server_in};
 
 /// A recovery takes as long as there is log.
 const RECOVERY: Duration = Duration::from_secs(30 * 24 * 3600);
@@ -81,7 +77,7 @@ pub enum Error {
     Configuration(#[from] standalone::Error),
     /// The sites.
     #[error(transparent)]
-    Site(#[from] quorate_backup::Error),
+    Site(#[from] crate::Error),
     /// PostgreSQL could not ask for the log.
     #[error("user {user} cannot run {}, which fetches the log: {why}", program.display())]
     Program {
@@ -141,8 +137,8 @@ impl Watched {
         self.problem.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 
-    pub(super) fn say(&self, problem: &quorate_backup::Error) {
-        let away = matches!(problem, quorate_backup::Error::Site { .. });
+    pub(super) fn say(&self, problem: &crate::Error) {
+        let away = matches!(problem, crate::Error::Site { .. });
         self.away.store(away, Ordering::Relaxed);
         *self.problem.lock().unwrap_or_else(PoisonError::into_inner) = Some(problem.to_string());
     }
@@ -198,7 +194,7 @@ async fn end_for_time(order: &Order<'_>, place: &Place) -> Result<Option<Lsn>, E
         Target::Time(_) if order.cut.is_none() => {
             match place.reach_of(order.timeline).await {
                 // It may lie after the target.
-                Err(quorate_backup::Error::Damaged { .. }) => Ok(None),
+                Err(crate::Error::Damaged { .. }) => Ok(None),
                 reach => Ok(reach?.map(|reach| reach.to)),
             }
         }

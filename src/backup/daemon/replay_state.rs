@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
+use quorate_postgres::connect;
+use quorate_postgres::sql::Session;
+use quorate_types::{Lsn, WallMillis};
 use tokio::time::Instant;
-
-use crate::domain::types::{Lsn, WallMillis};
-use crate::postgres::connect;
-use crate::postgres::sql::Session;
 
 const QUERY: &str = "SELECT r AS recovery, coalesce(pg_last_wal_replay_lsn(), '0/0') AS replayed, \
     CASE WHEN r THEN pg_is_wal_replay_paused() ELSE false END AS paused, \

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use quorate_backup::keep::Signals;
+use quorate_client::Client;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
-use crate::client::Client;
+use crate::keep::Signals;
 
 const STATUS_INTERVAL: Duration = Duration::from_secs(2);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);

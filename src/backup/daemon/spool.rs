@@ -9,12 +9,12 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quorate_backup::restore::server_in;
+use quorate_postgres::files;
+use quorate_postgres::os_user::OsUser;
 use tokio::time::{Instant, sleep};
 
 use super::beside;
-use crate::postgres::files;
-use crate::postgres::os_user::OsUser;
+use crate::restore::server_in;
 
 const LOCK_FILE: &str = "postmaster.pid";
 /// Whoever only looks has the lock for a moment.

@@ -8,16 +8,16 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use futures_util::future::select_ok;
+use quorate_config::Address;
+use quorate_postgres::credentials::{Login, Password};
+use quorate_postgres::os_user::Command;
+use quorate_postgres::sql::Session;
+use quorate_postgres::{conf, files};
+use quorate_types::SystemId;
+use quorate_types::shown::FOLLOWER_NAME;
 use tracing::info;
 
 use super::recover::{Order, SOURCE};
-use crate::config::{self, Address};
-use crate::domain::types::SystemId;
-use crate::postgres::credentials::{Login, Password};
-use crate::postgres::os_user::Command;
-use crate::postgres::shown::FOLLOWER_NAME;
-use crate::postgres::sql::Session;
-use crate::postgres::{conf, files};
 
 /// Longest wait for a member of the other data centre.
 const ANSWER: Duration = Duration::from_secs(5);
@@ -26,8 +26,8 @@ const MISSES_MAX: u32 = 2;
 
 /// Where one running server streams from.
 pub(super) struct Stream<'a> {
-    pub(super) settings: &'a config::Stream,
-    pub(super) member: &'a config::Member,
+    pub(super) settings: &'a quorate_config::Stream,
+    pub(super) member: &'a quorate_config::Member,
     pub(super) order: &'a Order<'a>,
     pub(super) system: SystemId,
     /// The directory beside the data.

@@ -3,26 +3,23 @@
 //! One command gives the files, and another one the log. A member has no `restore_command`, so all that the tool has of
 //! the log is fetched here; the rest comes from the primary.
 
-use std::fs;
-use std::io;
 use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+use std::{fs, io};
 
-use quorate_backup::base::Progress;
+use quorate_config::{Member, RestoreCommands};
+use quorate_postgres::binaries::{Binaries, major_of};
+use quorate_postgres::history::{self, History};
+use quorate_postgres::os_user::{Command, OsUser};
+use quorate_postgres::wal::Segment;
+use quorate_postgres::{controldata, files, standalone};
+use quorate_types::{Lsn, Timeline};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use super::copy::{Error, Order, say_once, useless};
-use crate::config::{Member, RestoreCommands};
-use crate::domain::types::{Lsn, Timeline};
-use crate::postgres::binaries::{Binaries, major_of};
-use crate::postgres::controldata;
-use crate::postgres::files;
-use crate::postgres::history::{self, History};
-use crate::postgres::os_user::{Command, OsUser};
-use crate::postgres::standalone;
-use crate::postgres::wal::Segment;
+use crate::base::Progress;
 
 /// Longest time for a command. The agent ends one that writes nothing long before.
 const LIMIT: Duration = Duration::from_secs(24 * 3600);

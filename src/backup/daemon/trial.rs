@@ -13,25 +13,25 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use quorate_backup::base::{Backups, Progress, Summary};
-use quorate_backup::check::{Options, Report};
-use quorate_backup::keep::{Member, Place, Try, Work};
-use quorate_backup::log::{Reach, now};
-use quorate_backup::restore::{self, Target, choose};
-use quorate_backup::trial::{Selection, Skipped, Source, Trial};
+use quorate_config::Config;
+use quorate_host::disk;
+use quorate_postgres::binaries::Binaries;
+use quorate_postgres::os_user::{Command, OsUser, Output};
+use quorate_postgres::{controldata, history};
+use quorate_types::Lsn;
+use quorate_types::space::{Level, Space};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use super::beside;
 use super::recover::{self, Order, PORT, Watched, recover_and};
-use crate::config::{self, Config};
-use crate::disk;
-use crate::domain::space::{Level, Space};
-use crate::domain::types::Lsn;
-use crate::postgres::binaries::Binaries;
-use crate::postgres::os_user::{Command, OsUser, Output};
-use crate::postgres::{controldata, history};
+use crate::base::{Backups, Progress, Summary};
+use crate::check::{Options, Report};
+use crate::keep::{Member, Place, Try, Work};
+use crate::log::{Reach, now};
+use crate::restore::{self, Target, choose};
+use crate::trial::{Selection, Skipped, Source, Trial};
 
 /// Bytes a second where the operator sets no limit for backups: nobody waits for a trial.
 const PACE: u64 = 50 << 20;
@@ -92,14 +92,14 @@ struct Findings {
 }
 
 /// Where a member's restores are tried.
-fn dir(member: &config::Member) -> PathBuf {
+fn dir(member: &quorate_config::Member) -> PathBuf {
     let mut name = member.data_dir.file_name().unwrap_or_default().to_owned();
     name.push(".trial");
     member.data_dir.with_file_name(name)
 }
 
 /// Removes what trials have left, where none is to come any more.
-pub async fn forget(member: &config::Member) {
+pub async fn forget(member: &quorate_config::Member) {
     let (dir, run_as) = (dir(member), member.run_as.clone());
     let forget = move || {
         if dir.exists()
@@ -114,7 +114,11 @@ pub async fn forget(member: &config::Member) {
 
 impl Ground {
     /// That of a member.
-    pub fn of(member: &config::Member, config: &Config, backup: &config::Backup) -> Self {
+    pub fn of(
+        member: &quorate_config::Member,
+        config: &Config,
+        backup: &quorate_config::Backup,
+    ) -> Self {
         Self {
             dir: dir(member),
             log: config.member_state_dir(member).join("trial"),
@@ -166,7 +170,7 @@ pub async fn verify(
     scope: (Selection, bool),
     steps: &Steps,
 ) -> Result<(Trial, Report), String> {
-    let text = |error: quorate_backup::Error| error.to_string();
+    let text = |error: crate::Error| error.to_string();
     let tested = attempt(member, place, ground, scope, steps);
     let tested = Work::Trial.does(&member.name, &place.sites, tested).await.map_err(text)??;
     tested.0.create(&place.sites, &place.seal).await.map_err(text)?;
@@ -180,7 +184,7 @@ async fn attempt(
     (selection, whole): (Selection, bool),
     steps: &Steps,
 ) -> Result<(Trial, Report), String> {
-    let text = |error: quorate_backup::Error| error.to_string();
+    let text = |error: crate::Error| error.to_string();
     let available = Place { sites: place.sites.available(), ..place.clone() };
     let backups = Backups::read(&available.sites, &place.seal).await.map_err(text)?;
     let asked = Instant::now();
@@ -344,7 +348,7 @@ impl Ground {
         };
         let restored = restore::restore(&job, &place.sites, &place.seal, &steps.files).await;
         match restored {
-            Err(restore::Error::Site(error @ quorate_backup::Error::Damaged { .. })) => {
+            Err(restore::Error::Site(error @ crate::Error::Damaged { .. })) => {
                 return Ok(Findings::damaged(error.to_string()));
             }
             Err(error) => return Err(error.to_string()),

@@ -3,8 +3,8 @@
 use std::fs::File;
 use std::ops::Range;
 
-use quorate_domain::types::{Lsn, Timeline};
 use quorate_postgres::wal::Segment;
+use quorate_types::{Lsn, Timeline};
 use tempfile::TempDir;
 
 use super::Error;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_domain::types::{Lsn, Timeline};
+use quorate_types::{Lsn, Timeline};
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_domain::types::WallMillis;
+use quorate_types::WallMillis;
 
 /// A mark that is older was left by somebody who was killed.
 const BUSY_MAX: Duration = Duration::from_secs(24 * 3600);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_domain::backup::Base;
-use quorate_domain::types::WallMillis;
+use quorate_types::WallMillis;
 use tokio::time::Instant;
 use tracing::warn;
 

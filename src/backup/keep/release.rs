@@ -69,7 +69,7 @@ impl ReleaseSchedule {
 
 #[cfg(test)]
 mod tests {
-    use quorate_domain::types::{Lsn, Timeline};
+    use quorate_types::{Lsn, Timeline};
 
     use super::*;
 

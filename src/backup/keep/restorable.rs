@@ -1,13 +1,11 @@
 //! The WAL ranges and backups of a cluster that a restore can use.
 
 mod catalog;
-#[cfg(test)]
-mod expiry_test;
 mod timeline;
 
 use std::collections::BTreeSet;
 
-use quorate_domain::types::Timeline;
+use quorate_types::Timeline;
 
 pub(crate) use self::catalog::KnownDamage;
 pub use self::catalog::{Catalog, RangeEnd, RestorableRange, RestorePlan, Unreachable};
@@ -66,3 +64,6 @@ impl Place {
         marked.map(str::to_owned).chain(trial::failed(&trials)).collect()
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -4,8 +4,8 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_domain::types::WallMillis;
 use quorate_postgres::connect::{self, Connection};
+use quorate_types::WallMillis;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 

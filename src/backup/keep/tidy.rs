@@ -83,10 +83,10 @@ async fn tidy(
 
 #[cfg(test)]
 mod tests {
-    use quorate_domain::types::WallMillis;
+    use quorate_types::WallMillis;
 
     use super::*;
-    use crate::retention::tests_of_days::one_day;
+    use crate::retention::tidy::tests::one_day;
     use crate::trial::Trial;
 
     #[tokio::test(start_paused = true)]

@@ -6,7 +6,7 @@
 use std::ops::Range;
 
 use quorate_domain::lineage::Entry;
-use quorate_domain::types::{Lsn, Timeline};
+use quorate_types::{Lsn, Timeline};
 use tracing::{info, warn};
 
 use super::piece::{FOLDER_BYTES, SLICE_BYTES, above, below, folder, reaches};

@@ -8,10 +8,9 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use quorate_domain::calendar;
-use quorate_domain::types::{Lsn, Timeline, WallMillis};
 use quorate_postgres::history::{self, History};
 use quorate_postgres::wal::Segment;
+use quorate_types::{Lsn, Timeline, WallMillis, calendar};
 use tokio::sync::Semaphore;
 use tokio::task::{JoinHandle, spawn_blocking};
 

@@ -4,8 +4,8 @@
 
 use std::time::Duration;
 
-use quorate_domain::types::{Lsn, Timeline};
 use quorate_postgres::probe;
+use quorate_types::{Lsn, Timeline};
 
 use super::Source;
 use super::piece::below;

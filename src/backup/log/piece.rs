@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use quorate_domain::types::{Lsn, Timeline};
+use quorate_types::{Lsn, Timeline};
 
 /// Where pieces are.
 pub(super) const LOG: &str = "wal";

@@ -6,8 +6,8 @@ mod record;
 use std::collections::BTreeMap;
 
 use quorate_domain::lineage::Lineage;
-use quorate_domain::types::{Lsn, Timeline, WallMillis};
 use quorate_postgres::history::History;
+use quorate_types::{Lsn, Timeline, WallMillis};
 
 pub use self::fork::usable_ancestry;
 pub(crate) use self::fork::{Search, first_time, last_time_before};

@@ -6,8 +6,8 @@
 use std::fs::File;
 use std::os::unix::fs::FileExt as _;
 
-use quorate_domain::types::{Lsn, Timeline};
 use quorate_postgres::wal::Segment;
+use quorate_types::{Lsn, Timeline};
 
 use super::Source;
 use super::piece::below;

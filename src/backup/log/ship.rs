@@ -11,16 +11,15 @@ use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use quorate_domain::types::{Lsn, Timeline, WallMillis};
 use quorate_postgres::history::{self, History};
 use quorate_postgres::os_user::OsUser;
 use quorate_postgres::wal::{self, Segment};
+use quorate_types::{Lsn, Timeline, WallMillis};
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
 use super::piece::{LOG, Piece, SLICE_BYTES, above, below, reaches};
-
 use crate::mutant::{Mutant, without};
 use crate::{Error, Seal, Sites};
 

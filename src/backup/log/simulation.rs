@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use quorate_domain::types::{Lsn, Timeline};
 use quorate_postgres::history::{self, Entry, History};
 use quorate_postgres::os_user::OsUser;
 use quorate_postgres::wal::{self, Segment};
+use quorate_types::{Lsn, Timeline};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 

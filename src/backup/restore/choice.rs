@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use quorate_domain::lineage::Relation;
-use quorate_domain::types::{Lsn, WallMillis};
+use quorate_types::{Lsn, WallMillis};
 
 use super::recovery::{self, Target};
 use crate::base::manifest::Summary;
@@ -169,7 +169,7 @@ impl Target {
 #[cfg(test)]
 mod tests {
     use quorate_domain::lineage::Lineage;
-    use quorate_domain::types::{Epoch, SystemId};
+    use quorate_types::{Epoch, SystemId};
 
     use super::*;
 

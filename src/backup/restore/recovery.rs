@@ -2,8 +2,7 @@
 
 use std::cmp::Ordering;
 
-use quorate_domain::calendar;
-use quorate_domain::types::{Lsn, Timeline, WallMillis};
+use quorate_types::{Lsn, Timeline, WallMillis, calendar};
 
 /// Microseconds since 1970: the precision of PostgreSQL's commit timestamps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -2,8 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_domain::calendar;
-use quorate_domain::types::WallMillis;
+use quorate_types::{WallMillis, calendar};
 
 use super::{Backup, Reason};
 

@@ -115,11 +115,11 @@ pub async fn expire(place: &Place, backup: &str) -> Result<(), Refusal> {
 
 #[cfg(test)]
 mod tests {
-    use quorate_domain::types::{Lsn, Timeline, WallMillis};
+    use quorate_types::{Lsn, Timeline, WallMillis};
 
     use super::*;
     use crate::log::Piece;
-    use crate::retention::tests_of_days::one_day;
+    use crate::retention::tidy::tests::one_day;
     use crate::retention::{GRACE_MS, Rules, tidy};
 
     /// Three daily backups, and readable WAL at the end.

@@ -245,7 +245,7 @@ fn a_day_passes_before_something_is_removed() {
 
 #[test]
 fn weekly_monthly_and_yearly_backups_are_the_last_good_ones_of_their_periods() {
-    use quorate_domain::calendar::{date, days_since_1970};
+    use quorate_types::calendar::{date, days_since_1970};
     let far = BEHIND * 10;
     let days = days_since_1970(2024, 6, 1) as u64..=days_since_1970(2026, 12, 23) as u64;
     let daily = |day: u64| {

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_domain::types::{Lsn, WallMillis};
+use quorate_types::{Lsn, WallMillis};
 
 use super::holds::{Hold, Holds};
 use super::{Backup, Lineage, Needed, Rules, due, needed};
@@ -226,7 +226,7 @@ async fn marks(
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use quorate_domain::types::{Lsn, SystemId, Timeline};
+    use quorate_types::{Lsn, SystemId, Timeline};
 
     use super::*;
     use crate::base::manifest::{List, Manifest, Pack};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use quorate_domain::types::Lsn;
+use quorate_types::Lsn;
 
 use super::site::Site;
 use super::{Cause, Sites, owner};

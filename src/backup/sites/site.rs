@@ -17,10 +17,10 @@ use bytes::Bytes;
 use futures_util::StreamExt as _;
 use object_store::path::Path as Name;
 use object_store::{GetOptions, PutMode};
+use quorate_config::place::{Kind, Place, Target};
 use tokio::time::{Instant, timeout};
 
 use super::Object;
-use super::place::{Kind, Place, Target};
 use super::store::Store;
 use super::trouble::{Cause, Refusal, Trouble, judge};
 use deletion::DeletionState;
@@ -69,7 +69,7 @@ struct Lacking {
 
 /// One site.
 #[derive(Debug)]
-pub(super) struct Site {
+pub(crate) struct Site {
     place: Place,
     target: Target,
     store: Mutex<Option<Arc<Store>>>,

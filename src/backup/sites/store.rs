@@ -25,8 +25,8 @@ use object_store::prefix::PrefixStore;
 use object_store::{
     Attribute, Attributes, BackoffConfig, ObjectStore, PutMode, PutOptions, RetryConfig,
 };
+use quorate_config::place::{Kind, Place, Target};
 
-use super::place::{Kind, Place, Target};
 use super::site::requests::{RequestCounters, RequestKind};
 use super::trouble::{Cause, judge, root_cause};
 use http::{ClientSettings, Connector};

@@ -10,7 +10,7 @@ use super::store::temporary::CredentialsError;
 
 /// What follows from a refusal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Cause {
+pub(crate) enum Cause {
     /// The store says that it has no such object.
     Missing,
     /// It is there, and ends before the bytes that were asked for.
@@ -31,7 +31,7 @@ pub(super) enum Cause {
 
 /// Refusals to which the caller has a specific reaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Refusal {
+pub(crate) enum Refusal {
     /// The credentials are valid, but a permission or a retention policy forbids the operation. Holds the error code.
     Denied(String),
     /// The store objects to the form of the request, possibly to a header.
@@ -40,7 +40,7 @@ pub(super) enum Refusal {
 
 /// A refusal.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Trouble {
+pub(crate) struct Trouble {
     pub cause: Cause,
     /// For people, with what to do where that is known.
     pub why: String,

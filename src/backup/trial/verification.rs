@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_domain::backup::Coverage;
-use quorate_domain::types::{Lsn, WallMillis};
+use quorate_types::{Lsn, WallMillis};
 
 use super::{CHECK_PREFIX, FOLDER, Trial, Verdict, judge, open};
 use crate::base::Summary;
@@ -187,8 +187,8 @@ impl Verification {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Skipped;
     use super::*;
+    use crate::trial::Skipped;
 
     const WEEK: Duration = Duration::from_secs(7 * 86_400);
 
@@ -228,7 +228,7 @@ mod tests {
 
     #[test]
     fn an_unread_repository_is_not_verified_and_is_due_once() {
-        let newest = super::super::tests::backup(1);
+        let newest = crate::trial::tests::backup(1);
         let mut verification = of(vec![Trial::passed("b", WallMillis(10))]);
         let due = |of: &Verification| of.judge(Some(&newest), Some(WEEK)).due.unwrap().0;
         assert!(

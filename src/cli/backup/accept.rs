@@ -5,9 +5,9 @@ use quorate_backup::keep;
 use serde::Serialize;
 
 use super::{Known, failed, member};
-use crate::cli::confirm::Consent;
-use crate::cli::failure::Failure;
-use crate::cli::output::{self, Format};
+use crate::confirm::Consent;
+use crate::failure::Failure;
+use crate::output::{self, Format};
 
 /// Arguments of `hactl backup accept-repository`.
 #[derive(Debug, Args)]

@@ -4,14 +4,14 @@ use std::sync::atomic::Ordering;
 
 use quorate_backup::base::Progress;
 use quorate_backup::check::{self, Options, Problem, Report, RepositoryReport};
+use quorate_backup::daemon;
 use quorate_backup::keep::Place;
 use serde::Serialize;
 
 use super::list::ranges_text;
 use super::{Known, failed, watched};
-use crate::backups;
-use crate::cli::failure::Failure;
-use crate::cli::output::{self, Format, bytes};
+use crate::failure::Failure;
+use crate::output::{self, Format, bytes};
 
 /// Maximum number of findings printed for one repository. JSON output has more.
 const FINDINGS_SHOWN: usize = 10;
@@ -32,14 +32,14 @@ pub(super) async fn check(
     format: Format,
 ) -> Result<(), Failure> {
     // A repository that --repository selects may be empty, and is repaired from the others.
-    let sites = backups::sites(&known.backup).map_err(failed)?;
+    let sites = daemon::sites(&known.backup).map_err(failed)?;
     let all = Known { sites, repository: None, ..known.clone() };
     let mut checked = Vec::new();
     for (cluster, system) in all.places(cluster).await? {
         let opened = all.open(&cluster, &system).await?;
         let sites = opened.sites.widened(&all.sites).map_err(failed)?;
         let place = Place { sites, ..opened };
-        let mut options = Options::all(&place.sites, backups::plan(&known.backup).window);
+        let mut options = Options::all(&place.sites, daemon::plan(&known.backup).window);
         (options.repair, options.bytes_per_second) = (repair, known.backup.bytes_per_second_max);
         options.repositories.retain(|index| known.repository.is_none_or(|one| one == *index));
         let progress = Progress::default();

@@ -5,9 +5,8 @@ use quorate_backup::configuration;
 use serde::Serialize;
 
 use super::{Known, failed};
-use crate::cli::failure::Failure;
-use crate::cli::output::{self, Format};
-use crate::config;
+use crate::failure::Failure;
+use crate::output::{self, Format};
 
 /// Arguments of `hactl backup config`.
 #[derive(Debug, Args)]
@@ -64,7 +63,7 @@ pub(super) async fn run(
                 saved_unix_ms: stored.saved_at.0,
                 control_plane: stored.control_plane,
                 revision: stored.revision,
-                configuration: config::document(&stored.spec),
+                configuration: quorate_config::document(&stored.spec),
             }),
             Err(error @ quorate_backup::Error::Damaged { .. }) => output::note(&error.to_string())?,
             Err(error) => return Err(failed(error)),
@@ -82,7 +81,7 @@ pub(super) async fn run(
     for Version { saved_unix_ms, control_plane, revision, configuration } in &versions {
         let (at, body) =
             (output::time(*saved_unix_ms), toml::to_string_pretty(configuration).map_err(failed)?);
-        let body = crate::cli::config_file::with_end_marker(&body);
+        let body = crate::config_file::with_end_marker(&body);
         texts.push(format!("# cluster {cluster}, revision {revision} of control plane {control_plane}, stored {at}\n{body}"));
     }
     output::value(format, &Versions { cluster, system, versions }, || texts.join("\n"))

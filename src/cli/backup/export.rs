@@ -12,14 +12,13 @@ use quorate_backup::export::{self, Wal, WalRange};
 use quorate_backup::keep::{Catalog, Unreachable};
 use quorate_backup::log::usable_ancestry;
 use quorate_backup::restore::Target;
+use quorate_types::{Lsn, Timeline};
 use serde::Serialize;
 
 use super::retention::System;
 use super::{Known, failed, files, watched};
-use crate::cli::failure::Failure;
-use crate::cli::output::{self, Format};
-
-use crate::domain::types::{Lsn, Timeline};
+use crate::failure::Failure;
+use crate::output::{self, Format};
 
 const BUFFER_BYTES: usize = 1 << 20;
 

@@ -7,9 +7,9 @@ use quorate_backup::keep;
 use serde::Serialize;
 
 use super::{Known, failed, member};
-use crate::cli::confirm::Consent;
-use crate::cli::failure::Failure;
-use crate::cli::output::{self, Format};
+use crate::confirm::Consent;
+use crate::failure::Failure;
+use crate::output::{self, Format};
 
 /// Time for the members' backup processes to poll once.
 const POLL_MARGIN: Duration = Duration::from_secs(2);

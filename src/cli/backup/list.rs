@@ -4,16 +4,16 @@ use quorate_backup::base::Summary;
 use quorate_backup::check::{Report, RepositoryReport, TimeRange};
 use quorate_backup::keep::{Catalog, Place, RangeEnd};
 use quorate_backup::trial::Trial;
+use quorate_domain::backup::Note;
+use quorate_host::small_file;
+use quorate_types::Timeline;
 use serde::Serialize;
 
 use super::timelines::{self, State, TimelineRow};
 use super::{Known, failed};
-use crate::cli::failure::Failure;
-use crate::cli::output::{self, Format, bytes};
-use crate::cli::table::{Column, Screen, Text, Tone, render};
-use crate::domain::backup::Note;
-use crate::domain::types::Timeline;
-use crate::small_file;
+use crate::failure::Failure;
+use crate::output::{self, Format, bytes};
+use crate::table::{Column, Screen, Text, Tone, render};
 
 /// The backups of one cluster.
 #[derive(Debug, Serialize)]
@@ -46,7 +46,7 @@ struct Repository {
 
 impl Known {
     /// Reads what can be restored. On a node it also notices WAL that was archived and is gone.
-    pub(in crate::cli) async fn catalog(
+    pub(crate) async fn catalog(
         &self,
         place: &Place,
         cluster: &str,
@@ -70,7 +70,7 @@ pub(super) async fn list(
     cluster: Option<&str>,
     format: Format,
 ) -> Result<(), Failure> {
-    let configured = crate::backups::sites(&known.backup).map_err(failed)?.names();
+    let configured = quorate_backup::daemon::sites(&known.backup).map_err(failed)?.names();
     let mut all = Vec::new();
     for (cluster, system) in known.places(cluster).await? {
         let place = known.open(&cluster, &system).await?;

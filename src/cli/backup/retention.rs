@@ -1,18 +1,18 @@
 //! `hactl backup retention`, `keep` and `expire`.
 
 use clap::Args;
+use quorate_backup::daemon;
 use quorate_backup::keep::Place;
 use quorate_backup::log::{self, now};
 use quorate_backup::retention::{self, Reason, Rules, manual};
 use serde::Serialize;
 
 use super::{Known, failed};
-use crate::backups;
-use crate::cli::confirm::Consent;
-use crate::cli::failure::Failure;
-use crate::cli::output::{self, Format};
-use crate::cli::restore::wanted;
-use crate::cli::table::{Column, Screen, Text, render};
+use crate::confirm::Consent;
+use crate::failure::Failure;
+use crate::output::{self, Format};
+use crate::restore::wanted;
+use crate::table::{Column, Screen, Text, render};
 
 /// Chooses among clusters that have had the same name.
 #[derive(Debug, Args)]
@@ -159,7 +159,7 @@ async fn apply(place: &Place, known: &Known, format: Format) -> Result<(), Failu
 
 /// The rules in the configuration file.
 async fn rules(place: &Place, known: &Known) -> Result<Rules, Failure> {
-    let plan = backups::plan(&known.backup);
+    let plan = daemon::plan(&known.backup);
     Ok(Rules {
         window_ms: u64::try_from(plan.window.as_millis()).unwrap_or(u64::MAX),
         counts: plan.keep,

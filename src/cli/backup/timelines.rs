@@ -2,13 +2,13 @@
 
 use quorate_backup::check::TimeRange;
 use quorate_backup::keep::{Catalog, TimelineInfo};
+use quorate_types::{Lsn, Timeline};
 use serde::Serialize;
 
 use super::Known;
-use crate::cli::failure::Failure;
-use crate::cli::output::{self, Format};
-use crate::cli::table::{Column, Screen, Text, render};
-use crate::domain::types::{Lsn, Timeline};
+use crate::failure::Failure;
+use crate::output::{self, Format};
+use crate::table::{Column, Screen, Text, render};
 
 #[derive(Debug, Serialize)]
 struct ClusterTimelines {

@@ -1,15 +1,14 @@
 //! `hactl backup verify`: a test restore on this node.
 
 use quorate_backup::check::{Report, RepositoryReport};
-use quorate_backup::keep;
+use quorate_backup::daemon::trial::{Ground, Steps};
 use quorate_backup::trial::{Selection, Trial};
+use quorate_backup::{daemon, keep};
 use serde::Serialize;
 
 use super::{Known, failed, member, watched};
-use crate::backups;
-use crate::backups::trial::{Ground, Steps};
-use crate::cli::failure::Failure;
-use crate::cli::output::{self, Format};
+use crate::failure::Failure;
+use crate::output::{self, Format};
 
 #[derive(Debug, Serialize)]
 struct Verified<'a> {
@@ -31,7 +30,7 @@ pub(super) async fn verify(
     let Some((node, settings)) = of.next() else { return Err(failed("the member is gone")) };
     let ground = Ground::of(settings, node, &known.backup);
     // The result is recorded in all repositories, whichever are read.
-    let sites = backups::sites(&known.backup).map_err(failed)?;
+    let sites = daemon::sites(&known.backup).map_err(failed)?;
     let place = keep::place(&member, &sites).await.map_err(failed)?;
     let selection = match known.repository {
         Some(index) => Selection::One(index),
@@ -39,7 +38,7 @@ pub(super) async fn verify(
         None => Selection::InTurn,
     };
     let steps = Steps::default();
-    let tested = backups::trial::verify(&member, &place, &ground, (selection, whole), &steps);
+    let tested = daemon::trial::verify(&member, &place, &ground, (selection, whole), &steps);
     let (trial, report) = watched(tested, format, || steps.said()).await.map_err(failed)?;
     let failure = failure(&trial, &report);
     output::value(format, &Verified { trial: &trial, check: &report }, || {

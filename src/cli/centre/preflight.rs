@@ -5,26 +5,26 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use quorate_api::convert;
+use quorate_backup::daemon::configuration::{self, Current};
+use quorate_backup::daemon::promotion::Rehearsal;
+use quorate_backup::daemon::recover::{Order, Watched};
 use quorate_backup::log::Reach;
+use quorate_domain::specification::{Merged, StoredSpec};
+use quorate_domain::state::{ClusterSpec, SynchronousMode};
+use quorate_pb::v1;
+use quorate_postgres::distribution::Machine;
+use quorate_postgres::standalone::{self, Settings};
+use quorate_postgres::{adopt, files};
+use quorate_types::Lsn;
 use tokio::time::{Instant, sleep};
 
 use super::{Here, LOOK};
-use crate::backups::configuration::{self, Current};
-use crate::backups::promotion::Rehearsal;
-use crate::backups::recover::{Order, Watched};
-use crate::cli::backup::{failed, watched};
-use crate::cli::clusters::send_adoption;
-use crate::cli::failure::Failure;
-use crate::cli::operate::{refuse_on, requested_by};
-use crate::cli::{Context, output};
-use crate::convert;
-use crate::domain::specification::{Merged, StoredSpec};
-use crate::domain::state::{ClusterSpec, SynchronousMode};
-use crate::domain::types::Lsn;
-use crate::pb::v1;
-use crate::postgres::distribution::Machine;
-use crate::postgres::standalone::{self, Settings};
-use crate::postgres::{adopt, files};
+use crate::backup::{failed, watched};
+use crate::clusters::send_adoption;
+use crate::failure::Failure;
+use crate::operate::{refuse_on, requested_by};
+use crate::{Context, output};
 
 /// How long the agent may take to report the stopped data directory.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(60);

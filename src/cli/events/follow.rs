@@ -6,17 +6,16 @@
 
 use std::time::Duration;
 
+use quorate_client::{Client, Error};
+use quorate_pb::v1;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tonic::Streaming;
 
 use super::track::Track;
 use super::{EventsArgs, Line, all, ask, show};
-use crate::cli::Context;
-use crate::cli::failure::Failure;
-use crate::cli::output;
-use crate::client::{Client, Error};
-use crate::pb::v1;
+use crate::failure::Failure;
+use crate::{Context, output};
 
 /// How long a watch may be silent until the leader is asked.
 const ASK_AFTER: Duration = Duration::from_secs(3);

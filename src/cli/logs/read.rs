@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use quorate_client::{Client, Error};
+use quorate_pb::v1;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tonic::Streaming;
 
-use crate::cli::failure::Failure;
-use crate::client::{Client, Error};
-use crate::pb::v1;
+use crate::failure::Failure;
 
 /// Pause before a node is asked again.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -150,7 +150,7 @@ async fn open(
 }
 
 /// Everything that is asked for, of a node that is not followed; with what is missing.
-pub(in crate::cli) async fn all(
+pub(crate) async fn all(
     client: &mut Client,
     request: &v1::ReadLogsRequest,
     limit: Duration,

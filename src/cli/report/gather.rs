@@ -3,19 +3,19 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
+use quorate_client::{Client, Error};
+use quorate_pb::v1;
 use serde::Serialize;
 use tokio::task::JoinSet;
 
 use super::archive::Archive;
 use super::secrets::{HIDDEN, Secrets};
 use super::timeline::timeline;
-use crate::cli::failure::Failure;
-use crate::cli::logs::{self, LINES_MAX, Line};
-use crate::cli::output::{bytes, time};
-use crate::cli::table::Screen;
-use crate::cli::{Context, doctor, explain, history, masked, status};
-use crate::client::{Client, Error};
-use crate::pb::v1;
+use crate::failure::Failure;
+use crate::logs::{self, LINES_MAX, Line};
+use crate::output::{bytes, time};
+use crate::table::Screen;
+use crate::{Context, doctor, explain, history, masked, status};
 
 /// How long one node may take to send its logs.
 const LOGS_MAX: Duration = Duration::from_secs(30);
@@ -155,7 +155,7 @@ struct Node {
 
 async fn one_node(mut client: Client, name: String, since_unix_ms: u64) -> Node {
     let request = v1::DescribeNodeRequest { node: name.clone() };
-    let call = |mut c: crate::client::Connection, r| async move { c.describe_node(r).await };
+    let call = |mut c: quorate_client::Connection, r| async move { c.describe_node(r).await };
     let about = client.ask(true, &request, call).await;
     let request = v1::ReadLogsRequest {
         node: name.clone(),

@@ -4,8 +4,8 @@
 //! looks like one by its name or its form; and of PostgreSQL's log nothing is kept that a user may have
 //! written, since no rule can tell what in a statement is a secret.
 
-use crate::domain::specification::{is_secret_name, may_be_secret};
-use crate::pb::v1;
+use quorate_domain::specification::{is_secret_name, may_be_secret};
+use quorate_pb::v1;
 
 /// Stands in the place of a secret.
 pub(super) const HIDDEN: &str = "(hidden)";

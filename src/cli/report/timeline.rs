@@ -2,10 +2,11 @@
 
 use std::fmt::Write as _;
 
-use crate::cli::logs::{Line, label, plain};
-use crate::cli::output::{age, time};
-use crate::cli::takeover::{phases, title};
-use crate::pb::v1;
+use quorate_pb::v1;
+
+use crate::logs::{Line, label, plain};
+use crate::output::{age, time};
+use crate::takeover::{phases, title};
 
 /// What was logged so long before and after belongs to it, in milliseconds: clocks differ a little.
 const AROUND_MS: u64 = 2000;

@@ -3,16 +3,16 @@
 use std::path::{Path, PathBuf};
 
 use clap::{CommandFactory, Parser};
+use quorate_config::Config;
+use quorate_domain::doctor;
+use quorate_domain::rule::Rule;
+use quorate_domain::specification::{FORMER, OWNED};
 
-use super::super::{Cli, failure};
-use crate::config::Config;
-use crate::domain::doctor;
-use crate::domain::rule::Rule;
-use crate::domain::specification::{FORMER, OWNED};
+use crate::{Cli, failure};
 
 /// The README and every page under `docs/`.
 fn pages() -> Vec<(PathBuf, String)> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let root = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."));
     let mut paths = vec![root.join("README.md")];
     // Beside them are their pictures.
     let files = std::fs::read_dir(root.join("docs")).unwrap().map(|entry| entry.unwrap().path());

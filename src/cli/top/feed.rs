@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use quorate_api::convert;
+use quorate_client::{Client, Error};
+use quorate_pb::v1;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::frame::Seen;
-use crate::client::{Client, Error};
-use crate::convert;
-use crate::pb::v1;
 
 /// Pause before a leader is looked for again.
 const PAUSE: Duration = Duration::from_millis(500);
@@ -30,7 +30,7 @@ async fn run(mut client: Client, cluster: String, tell: watch::Sender<Seen>) {
         glance: true,
     };
     while !tell.is_closed() {
-        let call = |mut c: crate::client::Connection, r| async move { c.watch_status(r).await };
+        let call = |mut c: quorate_client::Connection, r| async move { c.watch_status(r).await };
         let trouble = match client.ask(true, &request, call).await {
             Ok(mut stream) => {
                 while let Ok(Some(message)) = stream.message().await {

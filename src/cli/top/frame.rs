@@ -1,13 +1,14 @@
 //! What is on the screen, in the order of the page: the control plane, the clusters with the worst first, and
 //! one of them in full. What does not fit is left out from the end.
 
+use quorate_pb::{text, v1};
+
 use super::verbs::KEYS;
-use crate::cli::logs::plain;
-use crate::cli::output::{age, folded};
-use crate::cli::status::{cluster_lines, headline, members};
-use crate::cli::table::{Screen, Tone, toned};
-use crate::cli::takeover::{phases, title};
-use crate::pb::{text, v1};
+use crate::logs::plain;
+use crate::output::{age, folded};
+use crate::status::{cluster_lines, headline, members};
+use crate::table::{Screen, Tone, toned};
+use crate::takeover::{phases, title};
 
 /// Most findings of the control plane that are shown.
 const FINDINGS_MAX: usize = 3;

@@ -5,11 +5,11 @@ use std::ffi::OsString;
 use std::os::unix::process::CommandExt as _;
 use std::process::ExitStatus;
 
-use crate::cli::Context;
-use crate::cli::confirm::read_line;
-use crate::cli::failure::Failure;
-use crate::cli::output;
-use crate::pb::v1;
+use quorate_pb::v1;
+
+use crate::confirm::read_line;
+use crate::failure::Failure;
+use crate::{Context, output};
 
 /// What can be done by a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

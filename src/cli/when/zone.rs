@@ -9,7 +9,7 @@ use jiff::{SignedDuration, Timestamp};
 
 /// Why a zone does not give exactly one time.
 #[derive(Debug, thiserror::Error)]
-pub(in crate::cli) enum Error {
+pub(crate) enum Error {
     #[error("unknown time zone {0:?}: write an offset such as +01 or +05:30")]
     Unknown(String),
     #[error("the time zone {0} can mean {1}: write the offset instead")]

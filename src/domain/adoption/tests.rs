@@ -2,20 +2,21 @@
 
 use std::collections::BTreeMap;
 
-use super::adoption::{Adoptable, Adopted, Adoption, Was, choose};
-use super::command::Change;
-use super::desired::{Desired, desired};
-use super::fixture_test::{
+use quorate_types::{ClusterName, Epoch, Lsn, MemberName, SystemId};
+
+use super::{Adoptable, Adopted, Adoption, Was, choose};
+use crate::command::Change;
+use crate::desired::{Desired, desired};
+use crate::fixture::{
     Bench, Leader, SYSTEM, activation, any, grant, holder, m, promotion, register, report, rules,
     sealed,
 };
-use super::lineage::Lineage;
-use super::observation::{Condition, Data};
-use super::plan::adoption_check;
-use super::plan_test::ended;
-use super::record::{DataMark, MemberRecord};
-use super::state::{CloseReason, Phase, SynchronousMode};
-use super::types::{ClusterName, Epoch, Lsn, MemberName, SystemId};
+use crate::lineage::Lineage;
+use crate::observation::{Condition, Data};
+use crate::plan::adoption_check;
+use crate::plan::tests::ended;
+use crate::record::{DataMark, MemberRecord};
+use crate::state::{CloseReason, Phase, SynchronousMode};
 
 /// A timeline 3 that began at 100 and 200.
 fn lineage() -> Lineage {
@@ -215,7 +216,7 @@ fn an_adopted_cluster_begins_at_its_timeline_plus_one() {
 
     // Only who has the primary's data is enough for the first grant, and its timeline is the next.
     let with =
-        |s: super::observation::Sealed| super::observation::Sealed { lineage: lineage(), ..s };
+        |s: crate::observation::Sealed| crate::observation::Sealed { lineage: lineage(), ..s };
     let standby = grant(&bench, "b", vec![with(sealed("b", 4, 3, 400))], any(4, 1, "a"));
     assert_eq!(bench.refused(standby).rule().name, "takeover.read-quorum");
     let mut evidence = vec![with(holder("a", 4, 3, 500, 3)), with(sealed("b", 4, 3, 400))];
@@ -283,7 +284,7 @@ fn the_first_grant_is_above_what_an_earlier_life_knew() {
     assert!(bench.state().adopted.as_ref().unwrap().life > 1 << 60);
     bench.ok(Change::FinishBootstrap { member: m("a"), system_id: SYSTEM, epoch: Epoch(3) });
     assert_eq!((bench.state().epoch, bench.state().lineage.clone()), (Epoch(9), lineage()));
-    let of = |s| super::observation::Sealed { lineage: lineage(), ..s };
+    let of = |s| crate::observation::Sealed { lineage: lineage(), ..s };
     // Who held 8 in another life is no holder of this one.
     let old = grant(&bench, "b", vec![of(holder("b", 10, 3, 400, 8))], any(10, 1, "a"));
     assert_eq!(bench.refused(old).rule().name, "takeover.read-quorum");

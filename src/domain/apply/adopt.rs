@@ -1,12 +1,13 @@
 //! An existing PostgreSQL comes under management.
 
-use super::super::adoption::{Adopted, Adoption, AdoptionRefusal, IMPORTED_MAX};
-use super::super::command::{Rejection, Reply};
-use super::super::event::EventKind;
-use super::super::invariants;
-use super::super::state::{ClusterState, Phase};
-use super::super::types::WallMillis;
+use quorate_types::WallMillis;
+
 use super::{APPLIED, bounded, expect_member, expect_promotable, phase_name, record};
+use crate::adoption::{Adopted, Adoption, AdoptionRefusal, IMPORTED_MAX};
+use crate::command::{Rejection, Reply};
+use crate::event::EventKind;
+use crate::invariants;
+use crate::state::{ClusterState, Phase};
 
 pub(super) fn begin(
     state: &mut ClusterState,

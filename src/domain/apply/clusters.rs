@@ -1,14 +1,15 @@
 //! Which clusters there are.
 
-use super::super::clusters::{ClustersChange, REMOVED_CLUSTERS_MAX, RemovedCluster};
-use super::super::command::{Rejection, Reply};
-use super::super::event::EventKind;
-use super::super::invariants;
-use super::super::level::Level;
-use super::super::membership::MembershipRefusal;
-use super::super::state::{ClusterSpec, ClusterState, ControlState};
-use super::super::types::{ClusterName, Epoch, WallMillis};
+use quorate_types::{ClusterName, Epoch, WallMillis};
+
 use super::{APPLIED, bounded, expect_epoch, record};
+use crate::clusters::{ClustersChange, REMOVED_CLUSTERS_MAX, RemovedCluster};
+use crate::command::{Rejection, Reply};
+use crate::event::EventKind;
+use crate::invariants;
+use crate::level::Level;
+use crate::membership::MembershipRefusal;
+use crate::state::{ClusterSpec, ClusterState, ControlState};
 
 /// The first registration of a member creates its cluster, unless the operator has removed it.
 pub(super) fn come(

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use super::super::command::{Basis, Grant, Rejection};
-use super::super::failsafe::{heard, is_lapsed, leaves_no_peer};
-use super::super::membership::MembershipRefusal;
-use super::super::state::{ClusterState, Tenure};
-use super::super::types::MemberName;
+use quorate_types::MemberName;
+
+use crate::command::{Basis, Grant, Rejection};
+use crate::failsafe::{heard, is_lapsed, leaves_no_peer};
+use crate::membership::MembershipRefusal;
+use crate::state::{ClusterState, Tenure};
 
 /// An expiry alone says nothing of a lease that the holder's peers may have kept; and a holder that
 /// acknowledges nothing may go on answering by their promises.

@@ -1,15 +1,14 @@
 //! Members that leave, and names that may come back.
 
-use super::super::command::{Rejection, Reply};
-use super::super::event::EventKind;
-use super::super::membership::{
-    Leaving, MembershipChange, MembershipRefusal, REMOVED_MAX, Removed,
-};
-use super::super::mutant::{Mutant, without};
-use super::super::state::{ClusterState, Stage, SynchronousMode, Tenure};
-use super::super::types::{Epoch, MemberName, WallMillis};
+use quorate_types::{Epoch, MemberName, WallMillis};
+
 use super::operation::expect_free;
 use super::{APPLIED, bounded, expect_no_operation, expect_not_paused, expect_open, record};
+use crate::command::{Rejection, Reply};
+use crate::event::EventKind;
+use crate::membership::{Leaving, MembershipChange, MembershipRefusal, REMOVED_MAX, Removed};
+use crate::mutant::{Mutant, without};
+use crate::state::{ClusterState, Stage, SynchronousMode, Tenure};
 
 pub(super) fn change(
     state: &mut ClusterState,

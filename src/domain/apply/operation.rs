@@ -1,17 +1,18 @@
 //! Operations: how they begin, what they step through, and how they end.
 
-use super::super::command::{Change, Rejection, Reply};
-use super::super::event::EventKind;
-use super::super::operation::{AHEAD_MS_MAX, DEADLINE_MS_MAX, Later, Restart, SCHEDULED_MAX, Step};
-use super::super::state::{
-    CloseReason, ClusterState, FinishedOperation, OPERATIONS_MAX, Operation, OperationKind,
-    Outcome, Paused, Stage,
-};
-use super::super::types::{Epoch, MemberName, WallMillis};
+use quorate_types::{Epoch, MemberName, WallMillis};
+
 use super::verify::expect_verified;
 use super::{
     APPLIED, bounded, close, expect_epoch, expect_member, expect_no_operation, expect_not_paused,
     expect_open, expect_promotable, phase_name, record, record_within, stage_name,
+};
+use crate::command::{Change, Rejection, Reply};
+use crate::event::EventKind;
+use crate::operation::{AHEAD_MS_MAX, DEADLINE_MS_MAX, Later, Restart, SCHEDULED_MAX, Step};
+use crate::state::{
+    CloseReason, ClusterState, FinishedOperation, OPERATIONS_MAX, Operation, OperationKind,
+    Outcome, Paused, Stage,
 };
 
 /// Who asks for what, and how long it may take.

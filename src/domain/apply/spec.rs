@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use quorate_types::{MemberName, WallMillis};
+
 use super::{APPLIED, bounded, record};
 use crate::command::{Rejection, Reply};
 use crate::event::EventKind;
@@ -9,7 +11,6 @@ use crate::specification::{
     CHANGES_MAX, REVISIONS_MAX, SpecChange, SpecRevision, differences, refused_change,
 };
 use crate::state::{ClusterSpec, ClusterState, Phase};
-use crate::types::{MemberName, WallMillis};
 
 /// A refusal of PostgreSQL, as the leader proposes to act on it.
 pub(super) struct Refused<'a> {

@@ -1,18 +1,19 @@
 //! Every guard of `apply`: accepted once, refused by the right rule, the state untouched by a
 //! refusal. The bench checks the last, and all invariants, after every command.
 
-use super::apply::{MEMBERS_MAX, Position, apply};
-use super::command::{Basis, Change, Command, Grant, Reply};
-use super::fixture_test::{
+use quorate_types::{Epoch, Lsn, SystemId};
+
+use super::{MEMBERS_MAX, Position, apply};
+use crate::command::{Basis, Change, Command, Grant, Reply};
+use crate::fixture::{
     Bench, SYSTEM, TERM, WALL, activation, any, cluster, grant, guard, holder, m, numbered, plain,
     promotion, register, sealed, spec, tagged,
 };
-use super::lineage::Lineage;
-use super::state::{
+use crate::lineage::Lineage;
+use crate::state::{
     CloseReason, ControlState, HISTORY_MAX, OPERATIONS_MAX, Outcome, Stage, SynchronousMode,
 };
-use super::sync::SyncConfig;
-use super::types::{Epoch, Lsn, SystemId};
+use crate::sync::SyncConfig;
 
 const QUORUM: SynchronousMode = SynchronousMode::Quorum;
 

@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::super::command::{Rejection, Reply};
-use super::super::event::EventKind;
-use super::super::rescue::UNSEEN_EPOCHS;
-use super::super::state::{CloseReason, Closed, ClusterState, Outcome, Phase, Stage, Tenure};
-use super::super::types::{Epoch, GuardId, MemberName, WallMillis};
-use super::{APPLIED, expect_closed, expect_epoch, expect_member, operation};
-use super::{phase_name, record};
+use quorate_types::{Epoch, GuardId, MemberName, WallMillis};
+
+use super::{APPLIED, expect_closed, expect_epoch, expect_member, operation, phase_name, record};
+use crate::command::{Rejection, Reply};
+use crate::event::EventKind;
+use crate::rescue::UNSEEN_EPOCHS;
+use crate::state::{CloseReason, Closed, ClusterState, Outcome, Phase, Stage, Tenure};
 
 /// Nothing that needs the newest state is done before it is proven to be that.
 pub(super) fn expect_verified(state: &ClusterState) -> Result<(), Rejection> {

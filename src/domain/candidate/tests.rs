@@ -1,11 +1,12 @@
 //! Who is chosen among sealed members, and each reason against one.
 
-use super::candidate::{Proof, Refusal, choose};
-use super::command::Change;
-use super::fixture_test::{Bench, any, grant, guard, holder, m, register, sealed};
-use super::observation::Sealed;
-use super::state::CloseReason;
-use super::types::Epoch;
+use quorate_types::Epoch;
+
+use super::{Proof, Refusal, choose};
+use crate::command::Change;
+use crate::fixture::{Bench, any, grant, guard, holder, m, register, sealed};
+use crate::observation::Sealed;
+use crate::state::CloseReason;
 
 /// Three members, `a` was primary of epoch 2 with `ANY 1 (b c)`, which is closed.
 fn closed() -> Bench {

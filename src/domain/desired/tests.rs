@@ -1,12 +1,11 @@
 //! What the agreed state asks of each member, at each point of a cluster's life.
 
-use super::command::Change;
-use super::desired::{Desired, desired, desired_on};
-use super::fixture_test::{
-    Bench, SYSTEM, activation, any, grant, guard, holder, m, promotion, sealed,
-};
-use super::state::{CloseReason, SynchronousMode};
-use super::types::{Epoch, NodeName};
+use quorate_types::{Epoch, NodeName};
+
+use super::{Desired, desired, desired_on};
+use crate::command::Change;
+use crate::fixture::{Bench, SYSTEM, activation, any, grant, guard, holder, m, promotion, sealed};
+use crate::state::{CloseReason, SynchronousMode};
 
 fn asked(bench: &Bench) -> Vec<String> {
     let of = |name: &str| match desired(bench.state(), &m(name)) {

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use quorate_types::MemberName;
+
 use super::remedy::remedy;
 use super::{Diagnosis, Patient, Severity};
 use crate::alarm::{Alarm, AlarmCode, bounded};
-use crate::types::MemberName;
 
 /// Alarms of members that report are theirs; of others those that were agreed on last.
 pub(super) fn alarms(p: &Patient<'_>, found: &mut Vec<Diagnosis>) {

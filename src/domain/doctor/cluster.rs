@@ -2,6 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use quorate_types::MemberName;
+use quorate_types::space::Level;
+
 use super::{Diagnosis, Patient};
 use crate::alarm::bounded;
 use crate::candidate::crash_bound_exceeded;
@@ -9,10 +12,8 @@ use crate::invariants;
 use crate::observation::Condition;
 use crate::present::{Hearing, Primary};
 use crate::readiness::PROMOTION_FAILED;
-use crate::space::Level;
 use crate::standby::StandbyCluster;
 use crate::state::{Member, Phase, Stage, SynchronousMode};
-use crate::types::MemberName;
 
 /// A takeover that waits longer than this for a lease to end is slower than most people want.
 const TAKEOVER_MS_MAX: u128 = 15_000;

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use quorate_types::MemberName;
+
 use super::{Diagnosis, Patient, Voter};
 use crate::state::Tenure;
-use crate::types::MemberName;
 
 const CHECK: &str = "cluster.failsafe";
 

@@ -1,9 +1,10 @@
 //! What is well for a moment, and wrong where it lasts; and a primary that does not say that it is.
 
+use quorate_types::WallMillis;
+
 use super::{Diagnosis, Patient};
 use crate::event::EventKind;
 use crate::present::Primary;
-use crate::types::WallMillis;
 
 /// A change that is not through after so long, in milliseconds, waits for something.
 const LONG_MS: u64 = 60_000;

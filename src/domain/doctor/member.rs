@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
+use quorate_types::space::{Level, Space};
+
 use super::remedy::remedy;
 use super::{CONFIGURATION_DIFFERS, Diagnosis, HAS_ENDED, Patient};
 use crate::alarm::bounded;
 use crate::glance::span;
 use crate::observation::{Condition, Fencing, Observed};
 use crate::present::Hearing;
-use crate::space::{Level, Space};
 use crate::standby::StandbyCluster;
 use crate::state::Phase;
 

@@ -3,21 +3,22 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::alarm::{Alarm, AlarmCode};
-use super::backup::Coverage;
-use super::command::Change;
-use super::doctor::{
+use quorate_types::space::{Disks, Space};
+use quorate_types::{BootTime, Epoch, Lsn, WallMillis};
+
+use super::{
     CONFIGURATION_DIFFERS, Diagnosis, NAMES, Patient, Severity, Voter, cluster as examine, group,
     proxies,
 };
-use super::event::EventKind;
-use super::fixture_test::{Bench, WALL, any, at_ms, cluster, m, primary, report, standby};
-use super::observation::{About, Condition, Fencing, Observations, Report};
-use super::space::{Disks, Space};
-use super::specification::PendingSetting;
-use super::state::{CloseReason, Closed, ClusterState, Paused, Phase, Stage, SynchronousMode};
-use super::sync::SyncConfig;
-use super::types::{BootTime, Epoch, Lsn, WallMillis};
+use crate::alarm::{Alarm, AlarmCode};
+use crate::backup::Coverage;
+use crate::command::Change;
+use crate::event::EventKind;
+use crate::fixture::{Bench, WALL, any, at_ms, cluster, m, primary, report, standby};
+use crate::observation::{About, Condition, Fencing, Observations, Report};
+use crate::specification::PendingSetting;
+use crate::state::{CloseReason, Closed, ClusterState, Paused, Phase, Stage, SynchronousMode};
+use crate::sync::SyncConfig;
 
 const NOW_MS: u64 = 50_000;
 

@@ -1,13 +1,14 @@
 //! What an operator is told to do, and above all what not.
 
+use quorate_types::{Epoch, Lsn};
+
 use super::*;
 use crate::doctor::Voter;
-use crate::fixture_test::{
+use crate::fixture::{
     Bench, Leader, WALL, cluster, primary, report, sealed, sealed_report, standby,
 };
 use crate::observation::Report;
 use crate::state::CloseReason;
-use crate::types::{Epoch, Lsn};
 
 /// a, which led epoch 2 of three members, is gone, and the epoch is closed.
 fn without_primary() -> (Bench, Leader) {

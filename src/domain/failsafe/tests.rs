@@ -2,22 +2,23 @@
 
 use std::collections::BTreeSet;
 
-use super::command::{Basis, Change, Rejection};
-use super::desired::desired;
-use super::failsafe::{
+use quorate_types::{BootTime, Epoch};
+
+use super::{
     Abstention, Denial, Question, TTL_MS_MAX, Witnesses, due, heard, is_lapsed, judge, keepable,
 };
-use super::fixture_test::{
+use crate::command::{Basis, Change, Rejection};
+use crate::desired::desired;
+use crate::fixture::{
     Bench, Leader, TERM, activation, any, at_ms, cluster, grant, guard, holder, m, names,
     promotion, register, rules, sealed, sealed_report, spec, standby,
 };
-use super::lease::{HolderLease, Timing};
-use super::membership::MembershipChange;
-use super::observation::Sealed;
-use super::reconcile::{Action, Local, Process, reconcile};
-use super::record::MemberRecord;
-use super::state::{CloseReason, ClusterSpec, ClusterState, SynchronousMode, Tenure};
-use super::types::{BootTime, Epoch};
+use crate::lease::{HolderLease, Timing};
+use crate::membership::MembershipChange;
+use crate::observation::Sealed;
+use crate::reconcile::{Action, Local, Process, reconcile};
+use crate::record::MemberRecord;
+use crate::state::{CloseReason, ClusterSpec, ClusterState, SynchronousMode, Tenure};
 
 /// `a` is active in epoch 2, which was granted with failsafe, and `ANY 2 (b c)`: one of them is a
 /// read quorum.
@@ -37,7 +38,7 @@ fn active(list: &str, failsafe: bool) -> Bench {
     bench.ok(Change::BeginBootstrap { member: m("a") });
     bench.ok(Change::FinishBootstrap {
         member: m("a"),
-        system_id: super::fixture_test::SYSTEM,
+        system_id: crate::fixture::SYSTEM,
         epoch: Epoch(1),
     });
     let sync = any(2, w, &others.join(" "));
@@ -71,7 +72,7 @@ fn lapsed(state: &ClusterState, tenure: &Tenure, evidence: &[Sealed]) -> bool {
 
 /// `b` is sealed for epoch 3 with all of epoch 2.
 fn sealed_b() -> Sealed {
-    let lineage = super::lineage::Lineage::root(Epoch(1)).with(Epoch(2), super::types::Lsn(200));
+    let lineage = crate::lineage::Lineage::root(Epoch(1)).with(Epoch(2), quorate_types::Lsn(200));
     Sealed { lineage, ..sealed("b", 3, 2, 500) }
 }
 
@@ -224,7 +225,7 @@ fn an_expiry_alone_follows_no_epoch_that_peers_may_keep() {
     bench.ok(Change::BeginSyncChange {
         expect_epoch: Epoch(2),
         expect_syncs: bench.state().syncs.clone(),
-        to: super::fixture_test::numbered(&bench, any(2, 3, "b c d")),
+        to: crate::fixture::numbered(&bench, any(2, 3, "b c d")),
     });
     bench.ok(Change::FinishSyncChange {
         expect_epoch: Epoch(2),
@@ -281,7 +282,7 @@ fn the_leader_waits_for_a_peer_and_says_so() {
     bench.ok(Change::BeginSyncChange {
         expect_epoch: Epoch(2),
         expect_syncs: bench.state().syncs.clone(),
-        to: super::fixture_test::numbered(&bench, any(2, 3, "b c d")),
+        to: crate::fixture::numbered(&bench, any(2, 3, "b c d")),
     });
     bench.ok(Change::FinishSyncChange {
         expect_epoch: Epoch(2),
@@ -320,7 +321,7 @@ fn nobody_accepts_an_epoch_while_it_stands_back() {
     bench.ok(grant(&bench, "b", vec![sealed_b()], any(3, 1, "c")));
     let wanted = desired(bench.state(), &m("b"));
     let record = MemberRecord { promised: Epoch(3), ..MemberRecord::new(cluster(), m("b")) };
-    let data = super::observation::Data::Present { system_id: super::fixture_test::SYSTEM };
+    let data = crate::observation::Data::Present { system_id: crate::fixture::SYSTEM };
     let mut local = Local {
         guard: Some(guard(b'b')),
         process: Process::Sealed { promise: Epoch(3), position: Some(sealed_b()) },
@@ -344,7 +345,7 @@ fn a_member_that_is_removed_is_no_peer_any_more() {
     bench.ok(Change::BeginSyncChange {
         expect_epoch: Epoch(2),
         expect_syncs: bench.state().syncs.clone(),
-        to: super::fixture_test::numbered(&bench, any(2, 1, "b")),
+        to: crate::fixture::numbered(&bench, any(2, 1, "b")),
     });
     bench.ok(Change::FinishSyncChange {
         expect_epoch: Epoch(2),
@@ -365,20 +366,20 @@ fn an_old_state_takes_its_newest_epoch_for_one_with_failsafe() {
     let mut bench = active("a b c", false);
     bench.ok(register("d", "node-d", None));
     let mut state = bench.state().clone();
-    super::failsafe::doubt(&mut state);
+    super::doubt(&mut state);
     let tenure = state.tenure.clone().unwrap();
     assert_eq!((tenure.failsafe, &tenure.peers), (true, &names("b c")));
     assert!(!lapsed(&state, &tenure, &[sealed("d", 3, 2, 100)]));
     assert!(lapsed(&state, &tenure, &[sealed("c", 3, 2, 100)]));
     // All who could know are stated to be gone for ever.
     let lost = names("a b c");
-    state.verify = Some(super::rescue::Verify { raised: true, lost, complete: true });
+    state.verify = Some(crate::rescue::Verify { raised: true, lost, complete: true });
     assert!(lapsed(&state, &tenure, &[sealed("d", 3, 2, 100)]));
-    state.verify = Some(super::rescue::Verify { raised: true, lost: names("a b"), complete: true });
+    state.verify = Some(crate::rescue::Verify { raised: true, lost: names("a b"), complete: true });
     assert!(!lapsed(&state, &tenure, &[sealed("d", 3, 2, 100)]));
     // Of before there were peers.
     state.tenure.as_mut().unwrap().peers.clear();
-    super::failsafe::doubt(&mut state);
+    super::doubt(&mut state);
     assert_eq!(state.tenure.unwrap().peers, names("b c d"));
 }
 

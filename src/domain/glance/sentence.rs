@@ -2,14 +2,15 @@
 
 use std::time::Duration;
 
-use super::super::doctor::{self, Patient, Severity};
-use super::super::plan::Finding;
-use super::super::present::{BLINK, Primary};
-use super::super::standby::StandbyCluster;
-use super::super::state::{ClusterState, Phase, Stage, Tenure};
-use super::super::types::MemberName;
+use quorate_types::MemberName;
+
 use super::survival::losses_survived;
 use super::{Glance, Standing, takeovers};
+use crate::doctor::{self, Patient, Severity};
+use crate::plan::Finding;
+use crate::present::{BLINK, Primary};
+use crate::standby::StandbyCluster;
+use crate::state::{ClusterState, Phase, Stage, Tenure};
 
 /// A change of primary is no trouble for so long. One that waits for an old lease takes four seconds.
 const TAKEOVER: Duration = Duration::from_secs(10);

@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::super::doctor::Patient;
-use super::super::types::MemberName;
+use quorate_types::MemberName;
+
+use crate::doctor::Patient;
 
 /// A controller that has not answered for so long counts as lost.
 const SILENT: Duration = Duration::from_secs(5);
@@ -43,7 +44,7 @@ fn all<'a>(
 }
 
 fn survives(p: &Patient<'_>, lost: &[&str]) -> bool {
-    let answers = |v: &&super::super::doctor::Voter| {
+    let answers = |v: &&crate::doctor::Voter| {
         !lost.contains(&v.name.as_str()) && (v.is_leader || v.silent.is_some_and(|s| s < SILENT))
     };
     if p.voters.iter().filter(answers).count() * 2 <= p.voters.len() {

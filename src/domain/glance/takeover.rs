@@ -1,8 +1,9 @@
 //! Changes of primary, put together from the events of a history.
 
-use super::super::event::EventKind;
-use super::super::state::{CloseReason, ClusterState, OperationKind};
-use super::super::types::{Epoch, MemberName, WallMillis};
+use quorate_types::{Epoch, MemberName, WallMillis};
+
+use crate::event::EventKind;
+use crate::state::{CloseReason, ClusterState, OperationKind};
 
 /// How many are told, from the newest back.
 pub const TAKEOVERS_MAX: usize = 12;

@@ -1,15 +1,16 @@
 use std::time::Duration;
 
-use super::super::doctor::{Patient, Voter};
-use super::super::fixture_test::{
+use quorate_types::WallMillis;
+
+use super::*;
+use crate::doctor::{Patient, Voter};
+use crate::fixture::{
     Bench, WALL, activation, any, at_ms, cluster, grant, m, primary, promotion, sealed, standby,
 };
-use super::super::lease::Timing;
-use super::super::observation::{Observations, Report};
-use super::super::plan::{Finding, successors};
-use super::super::state::{CloseReason, ClusterState, Paused, SynchronousMode};
-use super::super::types::WallMillis;
-use super::*;
+use crate::lease::Timing;
+use crate::observation::{Observations, Report};
+use crate::plan::{Finding, successors};
+use crate::state::{CloseReason, ClusterState, Paused, SynchronousMode};
 
 const NOW_MS: u64 = 50_000;
 

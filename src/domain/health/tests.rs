@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use proptest::prelude::*;
+use quorate_types::{BootTime, Lsn};
 
-use super::alarm::AlarmCode;
-use super::health::{Activity, Answer, Health, Limits, Question, Verdict, Vitals};
-use super::types::{BootTime, Lsn};
+use super::{Activity, Answer, Health, Limits, Question, Verdict, Vitals};
+use crate::alarm::AlarmCode;
 
 const STEP_MS: u64 = 250;
 const ASK_EVERY_MS: u64 = 2_000;

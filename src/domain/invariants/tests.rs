@@ -2,15 +2,15 @@
 //! `apply` is total, a refusal changes nothing, and no invariant breaks. The bench checks all three.
 
 use proptest::prelude::*;
+use quorate_types::{Epoch, Lsn, MemberName, SystemId};
 
-use super::command::{Basis, Change, Grant, Reply};
-use super::fixture_test::{Bench, SYSTEM, TERM, any, guard, m, register, spec, tagged};
-use super::invariants::{check, spec_problem};
-use super::lineage::Lineage;
-use super::observation::Sealed;
-use super::state::{CloseReason, Outcome, SynchronousMode};
-use super::sync::SyncConfig;
-use super::types::{Epoch, Lsn, MemberName, SystemId};
+use super::{check, spec_problem};
+use crate::command::{Basis, Change, Grant, Reply};
+use crate::fixture::{Bench, SYSTEM, TERM, any, guard, m, register, spec, tagged};
+use crate::lineage::Lineage;
+use crate::observation::Sealed;
+use crate::state::{CloseReason, Outcome, SynchronousMode};
+use crate::sync::SyncConfig;
 
 const NAMES: [&str; 4] = ["a", "b", "c", "d"];
 
@@ -179,7 +179,7 @@ fn the_random_commands_reach_far() {
 
 #[test]
 fn each_invariant_is_seen_when_it_breaks() {
-    type Break = fn(&mut super::state::ClusterState);
+    type Break = fn(&mut crate::state::ClusterState);
     let breaks: [(Break, &str); 9] = [
         (|s| s.epoch = Epoch(9), "highest granted epoch"),
         (|s| s.tenure = None, "without data"),
@@ -202,7 +202,7 @@ fn each_invariant_is_seen_when_it_breaks() {
 
 #[test]
 fn specifications_that_are_unsafe_are_refused() {
-    type Edit = fn(&mut super::state::ClusterSpec);
+    type Edit = fn(&mut crate::state::ClusterSpec);
     let sound = spec("a b c", SynchronousMode::Quorum, 1);
     assert_eq!(spec_problem(&sound), None);
     let edits: [Edit; 9] = [

@@ -1,22 +1,23 @@
 //! Members and clusters that come and go: what is refused, and why nothing that was acknowledged is
 //! lost by a removal.
 
-use super::clusters::ClustersChange;
-use super::command::{Change, Reply};
-use super::desired::{Desired, desired};
-use super::fixture_test::{
+use quorate_types::Epoch;
+
+use super::{MembershipChange, REMOVED_MAX};
+use crate::clusters::ClustersChange;
+use crate::command::{Change, Reply};
+use crate::desired::{Desired, desired};
+use crate::fixture::{
     Bench, Leader, SYSTEM, activation, any, at_ms, cluster, grant, guard, holder, m, names,
     numbered, plain, primary, promotion, register, rules, sealed, spec, standby,
 };
-use super::lease::{HolderLease, Timing};
-use super::membership::{MembershipChange, REMOVED_MAX};
-use super::observation::Data;
-use super::plan::{NotDown, REMOVAL_DEADLINE, member_removal_check, members_not_down};
-use super::plan_test::{all_well, settled};
-use super::reconcile::{Action, EndReason, Local, Process, reconcile};
-use super::record::MemberRecord;
-use super::state::{CloseReason, SynchronousMode};
-use super::types::Epoch;
+use crate::lease::{HolderLease, Timing};
+use crate::observation::Data;
+use crate::plan::tests::{all_well, settled};
+use crate::plan::{NotDown, REMOVAL_DEADLINE, member_removal_check, members_not_down};
+use crate::reconcile::{Action, EndReason, Local, Process, reconcile};
+use crate::record::MemberRecord;
+use crate::state::{CloseReason, SynchronousMode};
 
 const QUORUM: SynchronousMode = SynchronousMode::Quorum;
 
@@ -98,7 +99,7 @@ fn who_is_tagged_takes_nobodys_place() {
     let mut bench = Bench::active("a b c", 1);
     bench.ok(change_sync(&bench, 1, "b"));
     bench.ok(finish_sync(&bench));
-    bench.ok(super::fixture_test::tagged("c"));
+    bench.ok(crate::fixture::tagged("c"));
     assert_eq!(bench.refused(begin("b")).rule().name, "member.write-quorum");
     bench.ok(begin("c"));
     bench.ok(finish("c"));
@@ -268,7 +269,7 @@ fn only_a_fresh_report_says_that_a_member_is_down() {
         silent: names(silent).into_iter().collect(),
     };
     assert_eq!(not_down(&leader), found("a b c", ""));
-    leader.hears("b", super::plan_test::ended("b", 1, false));
+    leader.hears("b", crate::plan::tests::ended("b", 1, false));
     assert_eq!(not_down(&leader), found("a c", ""));
     let rule = |found: NotDown| found.check().unwrap_err().rule().name;
     assert_eq!(rule(not_down(&leader)), "cluster.members-run");
@@ -277,7 +278,7 @@ fn only_a_fresh_report_says_that_a_member_is_down() {
     assert_eq!(not_down(&leader), found("", "a b c"));
     assert_eq!(rule(not_down(&leader)), "cluster.members-silent");
     for name in ["a", "b", "c"] {
-        leader.hears(name, super::plan_test::ended(name, 1, false));
+        leader.hears(name, crate::plan::tests::ended(name, 1, false));
     }
     assert_eq!(not_down(&leader).check(), Ok(()));
 }

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use super::super::types::{NodeId, WallMillis};
+use quorate_types::{NodeId, WallMillis};
+
 use super::{Node, Nodes};
 
 /// How many ids a lost majority may have handed out at most after the state that is recovered.

@@ -1,11 +1,11 @@
 //! What a command about the nodes may change.
 
+use quorate_types::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::{NODES_MAX, NodeChange, NodeEventKind, Nodes, NodesAct, NodesCommand};
 use crate::command::{Rejection, Reply};
 use crate::rule::Rule;
-use crate::types::NodeId;
 
 /// Why a command about the nodes was refused.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]

@@ -6,8 +6,9 @@
 
 use std::collections::BTreeSet;
 
+use quorate_types::{NodeId, WallMillis};
+
 use super::{NodeChange, Nodes};
-use crate::types::{NodeId, WallMillis};
 
 /// Most log entries that a learner may lack to be made a voter.
 pub const LAG_ENTRIES_MAX: u64 = 50;

@@ -1,19 +1,20 @@
 //! Switchovers and failovers by hand: what may start them, and how each of them ends.
 
-use super::command::Change;
-use super::fixture_test::{
+use quorate_types::Epoch;
+
+use super::failure;
+use crate::command::Change;
+use crate::fixture::{
     Bench, Leader, activation, any, grant, holder, m, primary, promotion, report, rules, sealed,
     sealed_report, standby, tagged,
 };
-use super::observation::{ClientSlot, Condition, Report};
-use super::operation::failure;
-use super::plan::{
+use crate::observation::{ClientSlot, Condition, Report};
+use crate::plan::tests::{all_well, ended, grantee, settled};
+use crate::plan::{
     FAILOVER_TARGET_WAIT, LOSS_SETTLE, SWITCHOVER_DEADLINE, Slots, failover_check, lacked_slots,
     switchover_check, switchover_check_with,
 };
-use super::plan_test::{all_well, ended, grantee, settled};
-use super::state::{CloseReason, OperationKind, Outcome};
-use super::types::Epoch;
+use crate::state::{CloseReason, OperationKind, Outcome};
 
 fn switchover(target: &str) -> Change {
     Change::StartSwitchover { expect_epoch: Epoch(2), target: m(target), by: "test".to_owned() }

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use super::super::adoption::{self, Adoptable, Adoption, AdoptionRefusal};
-use super::super::command::Change;
-use super::super::observation::{Condition, Data, Observations};
-use super::super::state::ClusterState;
-use super::super::types::{BootTime, Epoch, MemberName, SystemId};
+use quorate_types::{BootTime, Epoch, MemberName, SystemId};
+
 use super::{Finding, Pass, fresh};
+use crate::adoption::{self, Adoptable, Adoption, AdoptionRefusal};
+use crate::command::Change;
+use crate::observation::{Condition, Data, Observations};
+use crate::state::ClusterState;
 
 impl Pass<'_> {
     /// What a member says that could be adopted.

@@ -1,10 +1,11 @@
 //! The first data directory of a cluster.
 
-use super::super::candidate::Refusal;
-use super::super::command::Change;
-use super::super::observation::{Condition, Data, Observed};
-use super::super::types::{Epoch, MemberName};
+use quorate_types::{Epoch, MemberName};
+
 use super::{Finding, Pass};
+use crate::candidate::Refusal;
+use crate::command::Change;
+use crate::observation::{Condition, Data, Observed};
 
 fn adoptable(report: Option<&Observed>) -> bool {
     report.is_some_and(|o| matches!(o.report.condition, Condition::Adoptable(_)))

@@ -3,20 +3,19 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::super::candidate::{self, Proof};
-use super::super::catch_up::CatchUp;
-use super::super::command::{Basis, Change, Grant};
-use super::super::failsafe::{self, Witnesses};
-use super::super::level::Level;
-use super::super::observation::{Condition, Sealed};
-use super::super::operation::wished;
-use super::super::state::{
-    CloseReason, Operation, OperationKind, Outcome, SynchronousMode, Tenure,
-};
-use super::super::types::{Lsn, MemberName};
+use quorate_types::{Lsn, MemberName};
+
 use super::operation::takeover_deadline;
 use super::ranking::{Selection, catching_up};
 use super::{FAILOVER_TARGET_WAIT, Finding, LOSS_SETTLE, Pass, RESTART_WAIT, TARGET_WAIT};
+use crate::candidate::{self, Proof};
+use crate::catch_up::CatchUp;
+use crate::command::{Basis, Change, Grant};
+use crate::failsafe::{self, Witnesses};
+use crate::level::Level;
+use crate::observation::{Condition, Sealed};
+use crate::operation::wished;
+use crate::state::{CloseReason, Operation, OperationKind, Outcome, SynchronousMode, Tenure};
 
 /// Whom to grant the next epoch, and on what.
 struct Choice {

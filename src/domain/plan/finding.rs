@@ -3,12 +3,13 @@
 use std::fmt;
 use std::time::Duration;
 
-use super::super::adoption::{Adoptable, Was};
-use super::super::candidate::Refusal;
-use super::super::level::Level;
-use super::super::rule::Rule;
-use super::super::sync::SyncConfig;
-use super::super::types::{Epoch, Lsn, MemberName, SystemId};
+use quorate_types::{Epoch, Lsn, MemberName, SystemId};
+
+use crate::adoption::{Adoptable, Was};
+use crate::candidate::Refusal;
+use crate::level::Level;
+use crate::rule::Rule;
+use crate::sync::SyncConfig;
 
 /// A reason for what the planner did or did not do.
 #[derive(Debug, Clone, PartialEq)]

@@ -3,12 +3,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::super::alarm::{ALARMS_MAX, Alarm, AlarmCode};
-use super::super::command::Change;
-use super::super::observation::Sequence;
-use super::super::state::Stage;
-use super::super::types::{Lsn, MemberName};
+use quorate_types::{Lsn, MemberName};
+
 use super::Pass;
+use crate::alarm::{ALARMS_MAX, Alarm, AlarmCode};
+use crate::command::Change;
+use crate::observation::Sequence;
+use crate::state::Stage;
 
 /// How often the primary's position is noted, where it is.
 const NOTE_EVERY_MS: u64 = 2000;

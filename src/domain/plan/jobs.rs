@@ -1,13 +1,14 @@
 //! Jobs of single members, what begins later, and the pause.
 
-use super::super::command::Change;
-use super::super::observation::{Condition, Data, Observations};
-use super::super::operation::{GRACE_MS, Later, Step};
-use super::super::state::{ClusterState, Operation, OperationKind, Outcome};
-use super::super::types::{BootTime, GuardId, MemberName};
+use quorate_types::{BootTime, GuardId, MemberName};
+
 use super::operation::switchover_check;
 use super::restart::restart_check;
 use super::{Finding, OperationProblem, Pass, fresh};
+use crate::command::Change;
+use crate::observation::{Condition, Data, Observations};
+use crate::operation::{GRACE_MS, Later, Step};
+use crate::state::{ClusterState, Operation, OperationKind, Outcome};
 
 impl Pass<'_> {
     /// Under a pause no epoch is closed and none is granted: whatever ends stays as it is.

@@ -1,15 +1,16 @@
 //! An open epoch: watching over its holder, and closing it.
 
-use super::super::candidate::{self, Proof, Refusal};
-use super::super::catch_up;
-use super::super::command::Change;
-use super::super::failsafe::{self, Witnesses};
-use super::super::level::Level;
-use super::super::mutant::{self, Mutant};
-use super::super::observation::{Condition, PrimaryView, Progress, Sealed};
-use super::super::state::{CloseReason, Stage, Tenure};
-use super::super::types::{Epoch, Lsn, MemberName};
+use quorate_types::{Epoch, Lsn, MemberName};
+
 use super::{Finding, PROMOTION_DEADLINE, Pass, awaiting_peers, promoting, tenure_guard};
+use crate::candidate::{self, Proof, Refusal};
+use crate::catch_up;
+use crate::command::Change;
+use crate::failsafe::{self, Witnesses};
+use crate::level::Level;
+use crate::mutant::{self, Mutant};
+use crate::observation::{Condition, PrimaryView, Progress, Sealed};
+use crate::state::{CloseReason, Stage, Tenure};
 
 impl Pass<'_> {
     pub(super) fn watch_over(

@@ -2,20 +2,21 @@
 
 use std::time::Duration;
 
-use super::super::candidate::Refusal;
-use super::super::command::Change;
-use super::super::observation::{Condition, Data, Observations, PrimaryView};
-use super::super::operation;
-use super::super::rule::Rule;
-use super::super::space::Level;
-use super::super::state::{ClusterState, Operation, OperationKind, Outcome, Tenure};
-use super::super::types::{BootTime, Lsn, MemberName};
+use quorate_types::space::Level;
+use quorate_types::{BootTime, Lsn, MemberName};
+
 use super::ranking::{is_unreachable, readiness_failures};
 use super::slots::{lacked_slots, listed};
 use super::version::is_outdated;
 use super::{
     FAILOVER_DEADLINE, FRESH, Finding, Pass, SWITCHOVER_DEADLINE, SWITCHOVER_LAG_BYTES_MAX, fresh,
 };
+use crate::candidate::Refusal;
+use crate::command::Change;
+use crate::observation::{Condition, Data, Observations, PrimaryView};
+use crate::operation;
+use crate::rule::Rule;
+use crate::state::{ClusterState, Operation, OperationKind, Outcome, Tenure};
 
 impl Pass<'_> {
     pub(super) fn attend_operation(

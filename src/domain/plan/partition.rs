@@ -3,15 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::super::candidate::{self, Proof};
-use super::super::command::Change;
-use super::super::event::EventKind;
-use super::super::level::Level;
-use super::super::mutant::{Mutant, without};
-use super::super::observation::{PrimaryView, Sealed};
-use super::super::state::{CloseReason, Tenure};
-use super::super::types::MemberName;
+use quorate_types::MemberName;
+
 use super::{FRESH, Finding, Pass};
+use crate::candidate::{self, Proof};
+use crate::command::Change;
+use crate::event::EventKind;
+use crate::level::Level;
+use crate::mutant::{Mutant, without};
+use crate::observation::{PrimaryView, Sealed};
+use crate::state::{CloseReason, Tenure};
 
 /// Minimum time for which commits wait before an unreachable primary is replaced.
 const BLOCKED_MIN: Duration = Duration::from_secs(10);

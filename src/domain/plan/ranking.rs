@@ -6,17 +6,18 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use super::super::alarm::Alarm;
-use super::super::candidate::{self, Proof, Refusal};
-use super::super::catch_up::{self, CatchUp};
-use super::super::level::Level;
-use super::super::mutant::{self, Mutant};
-use super::super::observation::{Condition, Observations, Sealed};
-use super::super::operation::wished;
-use super::super::readiness;
-use super::super::state::ClusterState;
-use super::super::types::{BootTime, MemberName};
+use quorate_types::{BootTime, MemberName};
+
 use super::{Finding, Pass, TARGET_WAIT, fresh};
+use crate::alarm::Alarm;
+use crate::candidate::{self, Proof, Refusal};
+use crate::catch_up::{self, CatchUp};
+use crate::level::Level;
+use crate::mutant::{self, Mutant};
+use crate::observation::{Condition, Observations, Sealed};
+use crate::operation::wished;
+use crate::readiness;
+use crate::state::ClusterState;
 
 /// How long a standby has to begin its catch-up.
 pub const CATCH_UP_START_TIMEOUT: Duration = Duration::from_secs(3);

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
-use super::super::observation::{Condition, Observations};
-use super::super::state::ClusterState;
-use super::super::types::BootTime;
+use quorate_types::BootTime;
+
 use super::fresh;
 use super::operation::primary_of;
+use crate::observation::{Condition, Observations};
+use crate::state::ClusterState;
 
 /// How long after it last streamed a running standby is assumed to be reconnecting.
 pub const RECONNECT_GRACE: Duration = Duration::from_secs(5);

@@ -2,15 +2,16 @@
 
 use std::time::Duration;
 
-use super::super::command::Change;
-use super::super::failsafe::leaves_no_peer;
-use super::super::membership::{MembershipChange, MembershipRefusal};
-use super::super::mutant::{Mutant, without};
-use super::super::observation::{Condition, Observations};
-use super::super::state::{ClusterState, SynchronousMode, Tenure};
-use super::super::types::{BootTime, MemberName};
+use quorate_types::{BootTime, MemberName};
+
 use super::operation::primary_of;
 use super::{Finding, Pass, REMOVAL_DEADLINE, fresh};
+use crate::command::Change;
+use crate::failsafe::leaves_no_peer;
+use crate::membership::{MembershipChange, MembershipRefusal};
+use crate::mutant::{Mutant, without};
+use crate::observation::{Condition, Observations};
+use crate::state::{ClusterState, SynchronousMode, Tenure};
 
 impl Pass<'_> {
     /// Removes members that are in no configuration any more. The planner's ordinary change of the

@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
-use super::super::alarm::AlarmCode;
-use super::super::command::Change;
-use super::super::observation::Condition;
-use super::super::readiness::{AUTOMATIC_RESTART, has_replaced_binaries};
-use super::super::types::MemberName;
+use quorate_types::MemberName;
+
 use super::Pass;
 use super::restart::restart_check;
+use crate::alarm::AlarmCode;
+use crate::command::Change;
+use crate::observation::Condition;
+use crate::readiness::{AUTOMATIC_RESTART, has_replaced_binaries};
 
 /// A restart that failed, was canceled or did not help is not repeated sooner.
 const RETRY_INTERVAL: Duration = Duration::from_secs(300);

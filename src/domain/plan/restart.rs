@@ -2,16 +2,17 @@
 
 use std::collections::BTreeMap;
 
-use super::super::alarm::AlarmCode;
-use super::super::command::Change;
-use super::super::observation::Observations;
-use super::super::operation::{Restart, Step};
-use super::super::readiness::has_replaced_binaries;
-use super::super::state::{ClusterState, Operation, Outcome, Tenure};
-use super::super::types::{BootTime, GuardId, MemberName};
+use quorate_types::{BootTime, GuardId, MemberName};
+
 use super::jobs::running_guard;
 use super::operation::{Slots, best_target, free, standby_problems};
 use super::{Finding, OperationProblem, Pass, SLOTS_WAIT, fresh};
+use crate::alarm::AlarmCode;
+use crate::command::Change;
+use crate::observation::Observations;
+use crate::operation::{Restart, Step};
+use crate::readiness::has_replaced_binaries;
+use crate::state::{ClusterState, Operation, Outcome, Tenure};
 
 impl Pass<'_> {
     /// The next step of a rolling restart: one standby after the other, each only while all others

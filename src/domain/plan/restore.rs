@@ -2,15 +2,16 @@
 
 use std::time::Duration;
 
-use super::super::candidate;
-use super::super::command::Change;
-use super::super::level::Level;
-use super::super::observation::{Observations, Restored, Sealed};
-use super::super::state::{CloseReason, ClusterState, Operation, Outcome, Tenure};
-use super::super::types::{BootTime, MemberName};
+use quorate_types::{BootTime, MemberName};
+
 use super::operation::free;
 use super::version::is_outdated;
 use super::{FRESH, Finding, OperationProblem, Pass, fresh};
+use crate::candidate;
+use crate::command::Change;
+use crate::level::Level;
+use crate::observation::{Observations, Restored, Sealed};
+use crate::state::{CloseReason, ClusterState, Operation, Outcome, Tenure};
 
 /// How long the member may be silent, or not say whether it has the data, before the operation is
 /// given up: meanwhile nobody else is promoted.

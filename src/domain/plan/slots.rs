@@ -1,10 +1,11 @@
 //! Slots that clients use on the primary: what they would not find on the next one.
 
-use super::super::level::Level;
-use super::super::observation::{CLIENT_SLOTS_MAX, ClientSlot, Observations};
-use super::super::state::ClusterState;
-use super::super::types::{BootTime, MemberName};
+use quorate_types::{BootTime, MemberName};
+
 use super::fresh;
+use crate::level::Level;
+use crate::observation::{CLIENT_SLOTS_MAX, ClientSlot, Observations};
+use crate::state::ClusterState;
 
 /// So many names are listed in one text.
 const NAMES_MAX: usize = 8;

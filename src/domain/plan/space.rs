@@ -1,9 +1,10 @@
 //! Room on disks: who has none, and who would take over if there were some.
 
-use super::super::observation::Sealed;
-use super::super::space::Level;
-use super::super::types::{Epoch, Lsn, MemberName};
+use quorate_types::space::Level;
+use quorate_types::{Epoch, Lsn, MemberName};
+
 use super::{Finding, Pass, tenure_guard};
+use crate::observation::Sealed;
 
 impl Pass<'_> {
     /// Whether a member is not known to be out of room: where the disk is full a promotion would

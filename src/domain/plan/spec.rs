@@ -1,9 +1,10 @@
 //! A specification that PostgreSQL refuses is taken back.
 
-use super::super::command::Change;
-use super::super::specification::RefusedSpec;
-use super::super::types::MemberName;
+use quorate_types::MemberName;
+
 use super::{Finding, Pass};
+use crate::command::Change;
+use crate::specification::RefusedSpec;
 
 impl Pass<'_> {
     /// Goes back from a revision that the active primary refuses, or most of all members. One member

@@ -1,9 +1,10 @@
 //! Who would be primary next, and why not the others.
 
-use super::super::observation::Observations;
-use super::super::state::ClusterState;
-use super::super::types::{BootTime, MemberName};
+use quorate_types::{BootTime, MemberName};
+
 use super::operation::{OperationProblem, Slots, best_target, target_problems};
+use crate::observation::Observations;
+use crate::state::ClusterState;
 
 /// A standby, as a switchover would judge it now.
 #[derive(Debug, Clone, PartialEq, Eq)]

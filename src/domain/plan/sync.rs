@@ -3,15 +3,16 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::super::command::Change;
-use super::super::health::HEALTH_ALARMS;
-use super::super::level::Level;
-use super::super::mutant::{self, Mutant};
-use super::super::observation::{Condition, Observed, PrimaryView, Sealed, StandbyProgress};
-use super::super::state::{Stage, SynchronousMode, Tenure};
-use super::super::sync::SyncConfig;
-use super::super::types::{Epoch, MemberName};
+use quorate_types::{Epoch, MemberName};
+
 use super::{FIRST_SYNC_WAIT, Finding, Pass, WIDEN_AFTER};
+use crate::command::Change;
+use crate::health::HEALTH_ALARMS;
+use crate::level::Level;
+use crate::mutant::{self, Mutant};
+use crate::observation::{Condition, Observed, PrimaryView, Sealed, StandbyProgress};
+use crate::state::{Stage, SynchronousMode, Tenure};
+use crate::sync::SyncConfig;
 
 impl Pass<'_> {
     pub(super) fn finish_sync_change(

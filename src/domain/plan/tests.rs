@@ -1,14 +1,15 @@
 //! Situations that a leader meets, and what it proposes in each.
 
-use super::command::{Basis, Change};
-use super::fixture_test::{
+use quorate_types::{Epoch, WallMillis};
+
+use super::{FIRST_SYNC_WAIT, GAVE_UP_FOR, PROMOTION_DEADLINE};
+use crate::command::{Basis, Change};
+use crate::fixture::{
     Bench, Leader, SYSTEM, TERM, WALL, any, grant, guard, holder, m, numbered, primary, promotion,
     report, rules, sealed, sealed_report, spec, standby,
 };
-use super::observation::{Condition, Data, Progress, Report};
-use super::plan::{FIRST_SYNC_WAIT, GAVE_UP_FOR, PROMOTION_DEADLINE};
-use super::state::{CloseReason, SynchronousMode};
-use super::types::{Epoch, WallMillis};
+use crate::observation::{Condition, Data, Progress, Report};
+use crate::state::{CloseReason, SynchronousMode};
 
 const QUORUM: SynchronousMode = SynchronousMode::Quorum;
 
@@ -162,8 +163,8 @@ fn a_silent_holder_is_closed_and_its_lease_waited_out() {
     assert_eq!(change, want);
     bench.ok(change);
     for left in [860, 100, 0] {
-        leader.now = leader.ledger.expires(&super::fixture_test::cluster(), Epoch(2), &timing());
-        leader.now = super::types::BootTime::from_nanos(leader.now.as_nanos() - left * 1_000_000);
+        leader.now = leader.ledger.expires(&crate::fixture::cluster(), Epoch(2), &timing());
+        leader.now = quorate_types::BootTime::from_nanos(leader.now.as_nanos() - left * 1_000_000);
         leader.hears("b", sealed_report(&sealed("b", 3, 2, 500)));
         leader.hears("c", sealed_report(&sealed("c", 3, 2, 500)));
         let plan = leader.plan(&bench);
@@ -177,8 +178,8 @@ fn a_silent_holder_is_closed_and_its_lease_waited_out() {
     }
 }
 
-fn timing() -> super::lease::Timing {
-    super::lease::Timing::default()
+fn timing() -> crate::lease::Timing {
+    crate::lease::Timing::default()
 }
 
 #[test]
@@ -355,7 +356,7 @@ fn crashes_do_not_walk_through_the_cluster() {
         bench.ok(change);
         let steps = promotion(&bench, 600 + epoch);
         bench.ok(steps);
-        let steps = super::fixture_test::activation(&bench);
+        let steps = crate::fixture::activation(&bench);
         bench.ok(steps);
         bench.close(CloseReason::Crashed, true);
     }
@@ -430,7 +431,7 @@ fn synchronous_standbys_come_at_once_and_go_after_a_while() {
 
 #[test]
 fn an_alarm_outlasts_a_restart_of_the_daemon() {
-    use super::alarm::{Alarm, AlarmCode};
+    use crate::alarm::{Alarm, AlarmCode};
     let mut bench = Bench::active("a b c", 1);
     let mut leader = Leader::new();
     leader.renewed(2);

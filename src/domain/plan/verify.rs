@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
-use super::super::command::Change;
-use super::super::observation::Report;
-use super::super::rescue::Verify;
-use super::super::state::{CloseReason, Phase, Tenure};
-use super::super::types::{Epoch, MemberName};
+use quorate_types::{Epoch, MemberName};
+
 use super::{Finding, LOSS_SETTLE, Pass};
+use crate::command::Change;
+use crate::observation::Report;
+use crate::rescue::Verify;
+use crate::state::{CloseReason, Phase, Tenure};
 
 impl Pass<'_> {
     /// While the state is in doubt: asks members which epochs they know, and raises the epoch above
@@ -121,7 +122,7 @@ fn verifying(verify: &Verify, missing: Vec<MemberName>) -> Finding {
 impl Report {
     /// The highest epoch that the member has heard of in a way that it remembers.
     pub fn knows(&self) -> Epoch {
-        use super::super::observation::Condition;
+        use crate::observation::Condition;
         let seen = match &self.condition {
             Condition::Standby(view) => {
                 let sealed = view.sealed.as_ref().map(|s| s.promised.max(s.wal_epoch));

@@ -5,11 +5,12 @@
 //! node without one has nothing to refuse. So its member counts for nothing until a newer version is
 //! installed there.
 
-use super::super::command::Change;
-use super::super::observation::Observations;
-use super::super::state::{CloseReason, Tenure};
-use super::super::types::MemberName;
+use quorate_types::MemberName;
+
 use super::{Finding, Pass};
+use crate::command::Change;
+use crate::observation::Observations;
+use crate::state::{CloseReason, Tenure};
 
 impl Pass<'_> {
     /// Whether the member's agent knows less than what is in use.

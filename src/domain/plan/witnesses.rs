@@ -1,8 +1,9 @@
 //! Members whose own report contradicts what else is known about them: see `flushed` and `impostor`.
 
-use super::super::observation::Sealed;
-use super::super::types::MemberName;
+use quorate_types::MemberName;
+
 use super::{Finding, Pass};
+use crate::observation::Sealed;
 
 impl Pass<'_> {
     /// Whether a sealed member lacks WAL that was flushed in its name.

@@ -1,10 +1,11 @@
 //! What is the case now: who is primary, who streams, and whether commits wait.
 
+use quorate_types::{Epoch, Lsn};
+
 use super::*;
 use crate::command::Change;
-use crate::fixture_test::{Bench, Leader, any, cluster, m, numbered, primary, report, standby};
+use crate::fixture::{Bench, Leader, any, cluster, m, numbered, primary, report, standby};
 use crate::observation::Report;
-use crate::types::{Epoch, Lsn};
 
 /// A cluster of three in epoch 2, a its primary, and a leader that was elected long ago.
 struct Case {

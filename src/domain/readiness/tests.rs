@@ -2,22 +2,23 @@
 
 use std::collections::BTreeSet;
 
-use super::alarm::{Alarm, AlarmCode};
-use super::catch_up;
-use super::command::Change;
-use super::fixture_test::{
+use quorate_types::space::Space;
+use quorate_types::{Epoch, Lsn};
+
+use super::{Check, NO_ANSWER, Schedule, Verdict};
+use crate::alarm::{Alarm, AlarmCode};
+use crate::catch_up;
+use crate::command::Change;
+use crate::fixture::{
     Bench, Leader, at_ms, holder, m, primary, report, rules, sealed, sealed_report, standby,
 };
-use super::level::Level;
-use super::lineage::Lineage;
-use super::observation::{Condition, Report, Sealed};
-use super::operation::Restart;
-use super::plan::{CATCH_UP_START_TIMEOUT, OperationProblem, restart_check, switchover_check};
-use super::plan_test::{ended, grantee, settled};
-use super::readiness::{Check, NO_ANSWER, Schedule, Verdict};
-use super::space::Space;
-use super::state::CloseReason;
-use super::types::{Epoch, Lsn};
+use crate::level::Level;
+use crate::lineage::Lineage;
+use crate::observation::{Condition, Report, Sealed};
+use crate::operation::Restart;
+use crate::plan::tests::{ended, grantee, settled};
+use crate::plan::{CATCH_UP_START_TIMEOUT, OperationProblem, restart_check, switchover_check};
+use crate::state::CloseReason;
 
 fn failing(mut report: Report, check: &Check) -> Report {
     report.alarms.push(Alarm::about(AlarmCode::ReadinessCheck, check.subject(), "broken"));

@@ -1,16 +1,17 @@
 //! Every combination of what is asked, what runs, what lies in the data directory and what is
 //! known of it: nothing unsafe is done in any of them, and each that can end has a way out.
 
-use super::desired::{Desired, FollowDuty, PrimaryDuty, Upstream};
-use super::fixture_test::{SYSTEM, any, at_ms, cluster, follow_duty, guard, holder, m, sealed};
-use super::lease::{HolderLease, Timing};
-use super::lineage::Lineage;
-use super::observation::{Confirmed, Data};
-use super::reconcile::{Action, EndReason, Local, Process, reconcile, until_handover};
-use super::record::{DataMark, MemberRecord};
-use super::state::Stage;
-use super::sync::SyncConfig;
-use super::types::{Epoch, Lsn};
+use quorate_types::{Epoch, Lsn};
+
+use super::{Action, EndReason, Local, Process, reconcile, until_handover};
+use crate::desired::{Desired, FollowDuty, PrimaryDuty, Upstream};
+use crate::fixture::{SYSTEM, any, at_ms, cluster, follow_duty, guard, holder, m, sealed};
+use crate::lease::{HolderLease, Timing};
+use crate::lineage::Lineage;
+use crate::observation::{Confirmed, Data};
+use crate::record::{DataMark, MemberRecord};
+use crate::state::Stage;
+use crate::sync::SyncConfig;
 
 const NOW_MS: u64 = 10_000;
 

@@ -2,19 +2,20 @@
 
 use std::collections::BTreeMap;
 
-use super::command::{Change, Rejection};
-use super::event::EventKind;
-use super::fixture_test::{
+use quorate_types::{Epoch, Lsn};
+
+use super::{Recovery, Source, UNSEEN_EPOCHS, recover};
+use crate::command::{Change, Rejection};
+use crate::event::EventKind;
+use crate::fixture::{
     Bench, Leader, QUIET_MS, WALL, activation, any, cluster, grant, holder, m, promotion, report,
     rules, sealed, sealed_report, standby,
 };
-use super::generation::Generation;
-use super::lineage::Lineage;
-use super::observation::{Condition, Data, Report};
-use super::plan_test::grantee;
-use super::rescue::{Recovery, Source, UNSEEN_EPOCHS, recover};
-use super::state::{CloseReason, SynchronousMode};
-use super::types::{Epoch, Lsn};
+use crate::generation::Generation;
+use crate::lineage::Lineage;
+use crate::observation::{Condition, Data, Report};
+use crate::plan::tests::grantee;
+use crate::state::{CloseReason, SynchronousMode};
 
 fn recovery(lost: &[&str], proven: bool) -> Recovery {
     Recovery {
@@ -41,7 +42,7 @@ fn knows(name: &str, promised: u64) -> Report {
     Report { promised: Epoch(promised), ..report(name, Condition::Down) }
 }
 
-fn known(list: &[(&str, u64)]) -> BTreeMap<super::types::MemberName, Epoch> {
+fn known(list: &[(&str, u64)]) -> BTreeMap<quorate_types::MemberName, Epoch> {
     list.iter().map(|(name, epoch)| (m(name), Epoch(*epoch))).collect()
 }
 
@@ -235,7 +236,7 @@ fn a_member_that_knows_more_ends_an_epoch_that_is_not_active_yet() {
     // It joined after the state was made, and comes between the grant and the promotion.
     let stranger = Change::RegisterMember {
         member: m("d"),
-        node: super::types::NodeName::new("node-d").unwrap(),
+        node: quorate_types::NodeName::new("node-d").unwrap(),
         address: "d:5432".to_owned(),
         agent_address: None,
         priority: 0,

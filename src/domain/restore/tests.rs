@@ -1,7 +1,9 @@
+use quorate_types::Lsn;
+
 use super::*;
 use crate::command::Change;
 use crate::desired::{PrimaryDuty, desired};
-use crate::fixture_test::{
+use crate::fixture::{
     Bench, Leader, SYSTEM, activation, any, cluster, follow_duty, grant, guard, holder, m, plain,
     promotion, sealed, sealed_report,
 };
@@ -9,9 +11,8 @@ use crate::level::Level;
 use crate::lineage::Lineage;
 use crate::observation::{Condition, Report, Sealed};
 use crate::plan::restore_check;
-use crate::plan_test::{all_well, ended, settled};
+use crate::plan::tests::{all_well, ended, settled};
 use crate::state::{CloseReason, Outcome, Stage};
-use crate::types::Lsn;
 
 fn start(bench: &Bench, member: &str) -> Change {
     let (expect_epoch, by) = (bench.state().epoch, "test".to_owned());
@@ -43,7 +44,7 @@ fn closed() -> (Bench, Leader) {
     bench.ok(start(&bench, "b"));
     assert_eq!(leader.plan(&bench).proposal, None, "nothing is touched before it is seen");
     let id = id(&bench);
-    leader.hears("b", says(crate::fixture_test::standby("b", 2, 500), id, false, ""));
+    leader.hears("b", says(crate::fixture::standby("b", 2, 500), id, false, ""));
     let change = leader.plan(&bench).proposal.unwrap();
     assert!(matches!(change, Change::Close { reason: CloseReason::Failover, .. }), "{change:?}");
     bench.ok(change);
@@ -146,7 +147,7 @@ fn without_the_data_nothing_is_touched() {
     let (mut bench, mut leader) = settled("a b c", 1);
     bench.ok(start(&bench, "b"));
     let operation = id(&bench);
-    let missing = says(crate::fixture_test::standby("b", 2, 500), operation, false, "none");
+    let missing = says(crate::fixture::standby("b", 2, 500), operation, false, "none");
     leader.hears("b", missing);
     bench.ok(leader.plan(&bench).proposal.unwrap());
     assert!(bench.state().open_tenure().is_some() && bench.state().operation.is_none());

@@ -5,11 +5,11 @@
 //! still have the values and rules that were changed since. So a value that equals the original one gives way to the
 //! stored value, and a value that differs was chosen for the new nodes and stays.
 
+use quorate_types::WallMillis;
 use serde::{Deserialize, Serialize};
 
 use super::{ClusterSpec, DatabaseSpec, RoleSpec, SpecChange, problems};
 use crate::level::Level;
-use crate::types::WallMillis;
 
 /// The file in a restored data directory that carries a [`StoredSpec`] to the adoption.
 pub const STORED_FILE: &str = "quorate.cluster.json";
@@ -55,8 +55,10 @@ pub struct Merged {
 impl StoredSpec {
     /// Which version it is, for a person.
     pub fn describe(&self) -> String {
-        let (plane, at) =
-            (crate::alarm::bounded(&self.control_plane), crate::calendar::second(self.saved_at.0));
+        let (plane, at) = (
+            crate::alarm::bounded(&self.control_plane),
+            quorate_types::calendar::second(self.saved_at.0),
+        );
         format!("revision {} of control plane {plane}, stored {at}", self.revision)
     }
 
@@ -181,9 +183,10 @@ fn merge_named<T: Clone + PartialEq>(
 
 #[cfg(test)]
 mod tests {
+    use quorate_types::MemberName;
+
     use super::*;
     use crate::state::SynchronousMode;
-    use crate::types::MemberName;
 
     fn rule(network: u8) -> String {
         format!("host all all 10.{network}.0.0/16 scram-sha-256")

@@ -1,7 +1,8 @@
 //! Differences between specifications, and what histories tell of them.
 
+use quorate_types::MemberName;
+
 use super::*;
-use crate::types::MemberName;
 
 fn spec() -> ClusterSpec {
     ClusterSpec::of(["a", "b", "c"].iter().map(|m| MemberName::new(*m).unwrap()).collect())

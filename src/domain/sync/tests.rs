@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use proptest::prelude::*;
+use quorate_types::{Epoch, MemberName};
 
-use super::fixture_test::{any, holder, sealed};
-use super::observation::Sealed;
-use super::sync::{SyncConfig, to_cover, uncovered};
-use super::types::{Epoch, MemberName};
+use super::{SyncConfig, to_cover, uncovered};
+use crate::fixture::{any, holder, sealed};
+use crate::observation::Sealed;
 
 fn covered(in_force: &[SyncConfig], who: &[Sealed]) -> bool {
     uncovered(in_force, &who.iter().collect::<Vec<_>>()).is_empty()

@@ -12,18 +12,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::test_runner::TestRunner;
+use quorate_types::{Epoch, GuardId, Lsn, MemberName};
 
-use super::candidate::{Proof, Refusal, choose, wish};
-use super::command::{Basis, Change, Grant, Reply};
-use super::fixture_test::{
-    Bench, activation, guard, holder, m, numbered, promotion, register, sealed,
-};
-use super::lineage::Lineage;
-use super::observation::Sealed;
-use super::state::{CloseReason, SynchronousMode};
-use super::sync::SyncConfig;
-use super::sync_property_test::{NAMES, bit, bits, cases, config, covered_by_brute_force, subset};
-use super::types::{Epoch, GuardId, Lsn, MemberName};
+use super::sync_property::{NAMES, bit, bits, cases, config, covered_by_brute_force, subset};
+use crate::candidate::{Proof, Refusal, choose, wish};
+use crate::command::{Basis, Change, Grant, Reply};
+use crate::fixture::{Bench, activation, guard, holder, m, numbered, promotion, register, sealed};
+use crate::lineage::Lineage;
+use crate::observation::Sealed;
+use crate::state::{CloseReason, SynchronousMode};
+use crate::sync::SyncConfig;
 
 // ---- the order ----
 
@@ -554,7 +552,7 @@ impl World {
             Change::Grant(g) if g.accept_data_loss.is_some() => {
                 let has = |s: &Sealed| (s.wal_epoch, s.lsn);
                 let chosen = g.evidence.iter().find(|s| s.member == g.member).map(has);
-                !super::candidate::uncovered(self.bench.state(), &g.evidence).is_empty()
+                !crate::candidate::uncovered(self.bench.state(), &g.evidence).is_empty()
                     || g.evidence.iter().any(|s| Some(has(s)) > chosen)
             }
             _ => false,

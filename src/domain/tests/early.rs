@@ -1,14 +1,15 @@
 //! Takeovers that do not wait for the lease of the primary before.
 
-use super::command::{Basis, Change, Grant};
-use super::fixture_test::{
+use quorate_types::{Epoch, Lsn};
+
+use crate::command::{Basis, Change, Grant};
+use crate::fixture::{
     Bench, Leader, TERM, any, grant, holder, m, numbered, rules, sealed, sealed_report, standby,
 };
-use super::level::Level;
-use super::observation::{Condition, Sealed};
-use super::plan_test::settled;
-use super::state::CloseReason;
-use super::types::{Epoch, Lsn};
+use crate::level::Level;
+use crate::observation::{Condition, Sealed};
+use crate::plan::tests::settled;
+use crate::state::CloseReason;
 
 /// From here on takeovers are early, or not.
 fn choose(bench: &mut Bench, early: bool) {

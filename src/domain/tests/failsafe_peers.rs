@@ -1,20 +1,21 @@
 //! Peers of a primary with failsafe: who bears witness at a grant, who may leave, and what is left
 //! where all of them are lost.
 
-use super::apply::check_spec;
-use super::command::{Basis, Change, Command, Grant};
-use super::failsafe::Witnesses;
-use super::fixture_test::{
+use quorate_types::{Epoch, Lsn};
+
+use crate::apply::check_spec;
+use crate::command::{Basis, Change, Command, Grant};
+use crate::failsafe::Witnesses;
+use crate::fixture::{
     Bench, Leader, QUIET_MS, SYSTEM, TERM, WALL, activation, any, cluster, grant, guard, holder, m,
     names, numbered, promotion, register, report, rules, sealed, sealed_report, spec, standby,
 };
-use super::generation::Generation;
-use super::lineage::Lineage;
-use super::membership::MembershipChange;
-use super::observation::{Condition, Report, Sealed};
-use super::rescue::{Recovery, Source, recover};
-use super::state::{CloseReason, ClusterSpec, SynchronousMode};
-use super::types::{Epoch, Lsn};
+use crate::generation::Generation;
+use crate::lineage::Lineage;
+use crate::membership::MembershipChange;
+use crate::observation::{Condition, Report, Sealed};
+use crate::rescue::{Recovery, Source, recover};
+use crate::state::{CloseReason, ClusterSpec, SynchronousMode};
 
 const E: Epoch = Epoch(2);
 
@@ -32,7 +33,7 @@ fn bench() -> Bench {
     bench.ok(grant(&bench, "a", vec![holder("a", 2, 1, 100, 1)], any(2, 1, "b")));
     bench.ok(promotion(&bench, 200));
     bench.ok(activation(&bench));
-    bench.ok(super::fixture_test::tagged("c"));
+    bench.ok(crate::fixture::tagged("c"));
     bench.ok(register("d", "node-d", None));
     to(&mut bench, "d");
     assert_eq!(bench.state().tenure.as_ref().unwrap().peers, names("b c"));
@@ -114,7 +115,7 @@ fn the_leader_names_witnesses_where_they_are_needed() {
     assert!(matches!(plan.proposal, Some(Change::Close { .. })), "{plan:?}");
     // One that would have to replay for hours first is waited for by nobody.
     let mut late = bench.clone();
-    let mut delayed = super::fixture_test::tagged("c");
+    let mut delayed = crate::fixture::tagged("c");
     if let Change::RegisterMember { tags, .. } = &mut delayed {
         tags.delay_ms = 1_000;
     }
@@ -219,7 +220,7 @@ fn the_last_peer_stays_until_another_epoch_begins() {
     let mut leader = Leader::new();
     leader.plan(&bench);
     let check = |leader: &Leader| {
-        super::plan::member_removal_check(bench.state(), &leader.observed, &m("b"), leader.now)
+        crate::plan::member_removal_check(bench.state(), &leader.observed, &m("b"), leader.now)
     };
     assert_eq!(check(&leader).map_err(|e| e.rule().name), Err("failsafe.last-peer"));
     leader.hears("c", standby("c", 2, 500));
@@ -270,7 +271,7 @@ fn of_two_members_one_leaves_once_failsafe_is_off() {
     assert_eq!(bench.refused(finish_removal("b", 3)).rule().name, "failsafe.last-peer");
     let plan = {
         let mut leader = Leader::new();
-        leader.hears("a", super::fixture_test::primary("a", 3, "", Some(&bench.state().syncs)));
+        leader.hears("a", crate::fixture::primary("a", 3, "", Some(&bench.state().syncs)));
         leader.hears("b", standby("b", 3, 500));
         leader.plan(&bench)
     };

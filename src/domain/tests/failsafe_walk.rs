@@ -7,19 +7,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
 
-use super::candidate::{self, Proof};
-use super::command::{Basis, Change};
-use super::desired::{Desired, desired};
-use super::failsafe::{Abstention, Question, judge, keepable};
-use super::fixture_test::{
+use quorate_types::{BootTime, Epoch, Lsn, MemberName};
+
+use crate::candidate::{self, Proof};
+use crate::command::{Basis, Change};
+use crate::desired::{Desired, desired};
+use crate::failsafe::{Abstention, Question, judge, keepable};
+use crate::fixture::{
     Bench, SYSTEM, activation, any, at_ms, cluster, grant, guard, holder, m, names, numbered,
     promotion, register, sealed, spec,
 };
-use super::lease::{HolderLease, LeaderLedger, Timing};
-use super::lineage::Lineage;
-use super::observation::Sealed;
-use super::state::{CloseReason, ClusterSpec, ClusterState, SynchronousMode};
-use super::types::{BootTime, Epoch, Lsn, MemberName};
+use crate::lease::{HolderLease, LeaderLedger, Timing};
+use crate::lineage::Lineage;
+use crate::observation::Sealed;
+use crate::state::{CloseReason, ClusterSpec, ClusterState, SynchronousMode};
 
 const E: Epoch = Epoch(2);
 /// Clocks are wrong by up to a fifth, so that what allows for it is seen.

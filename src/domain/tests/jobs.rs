@@ -1,18 +1,19 @@
 //! Restarts, reloads, reinitialisations, pauses, and what is scheduled: what may begin them, what
 //! they step through, and how each ends.
 
-use super::command::{Change, Rejection, Reply};
-use super::desired::{Desired, desired};
-use super::fixture_test::{
+use quorate_types::{Epoch, WallMillis};
+
+use crate::command::{Change, Rejection, Reply};
+use crate::desired::{Desired, desired};
+use crate::fixture::{
     Bench, Leader, activation, any, guard, holder, m, numbered, promotion, register, report, rules,
     sealed, sealed_report, standby,
 };
-use super::observation::{Condition, Data, Reloaded, Report};
-use super::operation::{GRACE_MS, Later, Restart, Step};
-use super::plan::{OperationProblem, RESTART_WAIT, reinitialise_check, restart_check};
-use super::plan_test::{all_well, ended, grantee, settled};
-use super::state::{CloseReason, OperationKind, Outcome};
-use super::types::{Epoch, WallMillis};
+use crate::observation::{Condition, Data, Reloaded, Report};
+use crate::operation::{GRACE_MS, Later, Restart, Step};
+use crate::plan::tests::{all_well, ended, grantee, settled};
+use crate::plan::{OperationProblem, RESTART_WAIT, reinitialise_check, restart_check};
+use crate::state::{CloseReason, OperationKind, Outcome};
 
 const BY: &str = "test";
 
@@ -188,9 +189,9 @@ fn a_rolling_restart_takes_the_standbys_one_by_one_and_the_primary_last() {
     assert_eq!(rules(&leader.plan(&bench)), ["operation.under-way"]);
     leader.hears("b", restarted("b", 2));
     // And the primary has to see it stream.
-    leader.hears("a", super::fixture_test::primary("a", 2, "c", Some(&bench.state().syncs)));
+    leader.hears("a", crate::fixture::primary("a", 2, "c", Some(&bench.state().syncs)));
     assert_eq!(step(&mut leader, &bench), None);
-    leader.hears("a", super::fixture_test::primary("a", 2, "b c", Some(&bench.state().syncs)));
+    leader.hears("a", crate::fixture::primary("a", 2, "b c", Some(&bench.state().syncs)));
     assert_eq!(step(&mut leader, &bench), Some(Step::Restart(m("c"))));
     bench.ok(Change::StepOperation { operation: id, step: Step::Restart(m("c")) });
     // However long the standbys took, the primary's turn has its own time.
@@ -342,7 +343,7 @@ fn a_primary_that_is_lost_while_a_standby_is_copied_anew_is_replaced() {
     assert_eq!(asked(&bench), (Some(id), false), "the copy that it makes anyway is the one");
     leader.plan(&bench);
     leader.pass_ms(6_000);
-    let c = super::fixture_test::primary("c", 3, "b", None);
+    let c = crate::fixture::primary("c", 3, "b", None);
     leader.hears("c", Report { guard: Some(guard(b'c')), ..c });
     leader.hears("b", Report { copied_for: id, ..standby("b", 3, 700) });
     leader.renewed(3);
@@ -394,7 +395,7 @@ fn a_reload_ends_with_what_postgresql_said() {
     let id = |bench: &Bench, name: &str| bench.state().jobs[&m(name)].id;
     assert_eq!(bench.state().reload_of(&m("b")), Some(id(&bench, "b")));
     let said = |operation, problem: &str| Some(Reloaded { operation, problem: problem.to_owned() });
-    let mut a = super::fixture_test::primary("a", 2, "b c", Some(&bench.state().syncs));
+    let mut a = crate::fixture::primary("a", 2, "b c", Some(&bench.state().syncs));
     a.reloaded = said(id(&bench, "a"), "");
     leader.hears("a", a);
     let b = Report { reloaded: said(id(&bench, "b"), "line 3"), ..standby("b", 2, 500) };
@@ -523,7 +524,7 @@ fn what_cannot_be_scheduled_is_refused() {
     assert_eq!(refused(&mut bench, far), "schedule.valid");
     let unknown = later(1000, Some("x"), &bench);
     assert_eq!(refused(&mut bench, unknown), "member.exists");
-    for _ in 0..super::operation::SCHEDULED_MAX {
+    for _ in 0..crate::operation::SCHEDULED_MAX {
         scheduled(&mut bench, 1000);
     }
     let more = later(1000, None, &bench);

@@ -4,10 +4,10 @@
 use std::time::Duration;
 
 use proptest::prelude::*;
+use quorate_types::{BootTime, Epoch};
 
-use super::fixture_test::{at_ms, cluster};
-use super::lease::{HolderLease, LeaderLedger, Timing};
-use super::types::{BootTime, Epoch};
+use crate::fixture::{at_ms, cluster};
+use crate::lease::{HolderLease, LeaderLedger, Timing};
 
 /// What a clock of this rate shows at a true time, in nanoseconds.
 fn shows(true_ns: u64, ppm: i64) -> BootTime {

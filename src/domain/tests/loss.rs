@@ -1,21 +1,22 @@
 //! Data that is gone, or was taken back to an earlier time, and what the operator's word does about it.
 
-use super::command::Change;
-use super::desired::{Desired, desired};
-use super::event::EventKind;
-use super::fixture_test::{
+use quorate_types::Epoch;
+
+use crate::command::Change;
+use crate::desired::{Desired, desired};
+use crate::event::EventKind;
+use crate::fixture::{
     Bench, Leader, SYSTEM, any, at_ms, cluster, follow_duty, guard, m, promotion, report, rules,
     sealed, sealed_report, standby,
 };
-use super::level::Level;
-use super::observation::{Condition, Data, Report, Sealed};
-use super::place::is_given_up;
-use super::plan::reinitialise_check;
-use super::plan_test::settled;
-use super::reconcile::{Action, Local, Process, reconcile};
-use super::record::{DataMark, MemberRecord};
-use super::state::CloseReason;
-use super::types::Epoch;
+use crate::level::Level;
+use crate::observation::{Condition, Data, Report, Sealed};
+use crate::place::is_given_up;
+use crate::plan::reinitialise_check;
+use crate::plan::tests::settled;
+use crate::reconcile::{Action, Local, Process, reconcile};
+use crate::record::{DataMark, MemberRecord};
+use crate::state::CloseReason;
 
 /// A sealed member whose data counts in no quorum.
 fn uncounted(s: &Sealed) -> Report {
@@ -195,7 +196,7 @@ fn a_lost_disk_is_replaced_though_commits_wait_for_its_member() {
     let mut record = MemberRecord::new(cluster(), m("b"));
     record.system_id = Some(SYSTEM);
     let asked = |active| {
-        let duty = super::desired::FollowDuty { copy_anew: Some(3), active, ..follow_duty(2) };
+        let duty = crate::desired::FollowDuty { copy_anew: Some(3), active, ..follow_duty(2) };
         Desired::Follow(duty)
     };
     assert!(is_given_up(&asked(true), &record, true));

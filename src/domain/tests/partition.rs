@@ -1,17 +1,18 @@
 //! Failovers for blocked replication, and damping of early failovers.
 
-use super::command::Change;
-use super::connectivity::BlockedReplication;
-use super::fixture_test::{
+use quorate_types::Epoch;
+
+use crate::command::Change;
+use crate::connectivity::BlockedReplication;
+use crate::fixture::{
     Bench, Leader, activation, any, grant, holder, m, names, primary, promotion, rules, sealed,
     sealed_report, standby,
 };
-use super::level::Level;
-use super::observation::Condition;
-use super::plan::Plan;
-use super::plan_test::settled;
-use super::state::CloseReason;
-use super::types::Epoch;
+use crate::level::Level;
+use crate::observation::Condition;
+use crate::plan::Plan;
+use crate::plan::tests::settled;
+use crate::state::CloseReason;
 
 /// Plans after `ms` in which the primary renews and nobody streams. `blocked` lists the standbys that
 /// cannot connect to it, each with the members that it reaches.

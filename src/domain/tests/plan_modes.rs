@@ -1,23 +1,24 @@
 //! The operator's choice of how commits wait for standbys, as the planner follows it.
 
-use super::candidate::Refusal;
-use super::command::{Change, Grant};
-use super::event::EventKind;
-use super::fixture_test::{
+use quorate_types::{Epoch, Lsn};
+
+use crate::candidate::Refusal;
+use crate::command::{Change, Grant};
+use crate::event::EventKind;
+use crate::fixture::{
     Bench, Leader, activation, any, grant, holder, m, plain, primary, promotion, register, rules,
     sealed, sealed_report, standby, tagged,
 };
-use super::level::Level;
-use super::observation::{Condition, Report};
-use super::state::{CloseReason, ClusterSpec, SynchronousMode, Tags};
-use super::sync::SyncConfig;
-use super::types::{Epoch, Lsn};
+use crate::level::Level;
+use crate::observation::{Condition, Report};
+use crate::state::{CloseReason, ClusterSpec, SynchronousMode, Tags};
+use crate::sync::SyncConfig;
 
 /// A cluster with `list` whose first member is active in epoch 2, made by the planner from the
 /// grant on.
-pub(super) struct Play {
-    pub(super) bench: Bench,
-    pub(super) leader: Leader,
+pub(crate) struct Play {
+    pub(crate) bench: Bench,
+    pub(crate) leader: Leader,
     primary: String,
     /// Position of the primary.
     at: u64,
@@ -26,7 +27,7 @@ pub(super) struct Play {
 }
 
 impl Play {
-    pub(super) fn new(list: &str, change: impl FnOnce(&mut ClusterSpec)) -> Self {
+    pub(crate) fn new(list: &str, change: impl FnOnce(&mut ClusterSpec)) -> Self {
         let mut bench = Bench::empty();
         let members: Vec<_> = list.split_whitespace().map(m).collect();
         let first = members[0].clone();
@@ -37,7 +38,7 @@ impl Play {
             bench.ok(register(name.as_str(), &format!("node-{name}"), None));
         }
         bench.ok(Change::BeginBootstrap { member: first.clone() });
-        let system_id = super::fixture_test::SYSTEM;
+        let system_id = crate::fixture::SYSTEM;
         bench.ok(Change::FinishBootstrap { member: first.clone(), system_id, epoch: Epoch(1) });
         let leader = Leader::new();
         let mut play =
@@ -63,17 +64,17 @@ impl Play {
         grant
     }
 
-    pub(super) fn syncs(&self) -> Vec<SyncConfig> {
+    pub(crate) fn syncs(&self) -> Vec<SyncConfig> {
         plain(&self.bench.state().syncs)
     }
 
     /// What the primary runs with, as PostgreSQL is told.
-    pub(super) fn setting(&self) -> String {
+    pub(crate) fn setting(&self) -> String {
         self.bench.state().current_sync().unwrap().setting()
     }
 
     /// Half a second in which these stream, so many bytes behind.
-    pub(super) fn step(&mut self, streaming: &[(&str, u64)]) -> Vec<&'static str> {
+    pub(crate) fn step(&mut self, streaming: &[(&str, u64)]) -> Vec<&'static str> {
         self.leader.pass_ms(500);
         let epoch = self.bench.state().epoch.0;
         self.leader.renewed(epoch);
@@ -98,14 +99,14 @@ impl Play {
         rules(&plan)
     }
 
-    pub(super) fn steps(&mut self, seconds: u64, streaming: &[(&str, u64)]) {
+    pub(crate) fn steps(&mut self, seconds: u64, streaming: &[(&str, u64)]) {
         for _ in 0..seconds * 2 {
             self.step(streaming);
         }
     }
 
     /// The primary is gone; these answer, sealed at the primary's position less so many bytes.
-    pub(super) fn lose_primary(&mut self, sealed_at: &[(&str, u64)]) {
+    pub(crate) fn lose_primary(&mut self, sealed_at: &[(&str, u64)]) {
         self.bench.close(CloseReason::LeaseLost, false);
         self.hear_sealed(sealed_at);
         self.leader.pass_ms(3_100);
@@ -498,7 +499,7 @@ fn a_synchronous_configuration_is_never_given_up_for_the_lag_that_is_allowed() {
         assert_eq!(refused.rule().name, "takeover.read-quorum");
         assert!(matches!(
             refused,
-            super::command::Rejection::Candidate(Refusal::NotCovered { .. })
+            crate::command::Rejection::Candidate(Refusal::NotCovered { .. })
         ));
     }
 }

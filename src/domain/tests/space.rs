@@ -1,14 +1,13 @@
 //! Members whose disks are full: who is promoted, who is not, and what is said.
 
-use super::command::Change;
-use super::fixture_test::{
-    Bench, Leader, holder, m, report, rules, sealed, sealed_report, standby,
-};
-use super::observation::{Condition, Report};
-use super::plan::{Finding, OperationProblem, Plan, switchover_check};
-use super::plan_test::{all_well, ended, grantee, settled};
-use super::space::{Disks, Space};
-use super::state::CloseReason;
+use quorate_types::space::{Disks, Space};
+
+use crate::command::Change;
+use crate::fixture::{Bench, Leader, holder, m, report, rules, sealed, sealed_report, standby};
+use crate::observation::{Condition, Report};
+use crate::plan::tests::{all_well, ended, grantee, settled};
+use crate::plan::{Finding, OperationProblem, Plan, switchover_check};
+use crate::state::CloseReason;
 
 const MIB: u64 = 1 << 20;
 
@@ -147,16 +146,16 @@ fn the_bound_on_crashes_waits_for_no_member_that_is_full() {
     let (mut bench, mut leader) = crashed("a b c", 1, false);
     for _ in 0..3 {
         let epoch = bench.state().epoch.0;
-        let change = super::fixture_test::grant(
+        let change = crate::fixture::grant(
             &bench,
             "a",
             vec![holder("a", epoch + 1, 2, 500, epoch)],
-            super::fixture_test::any(epoch + 1, 1, "b c"),
+            crate::fixture::any(epoch + 1, 1, "b c"),
         );
         bench.ok(change);
-        let step = super::fixture_test::promotion(&bench, 600 + epoch);
+        let step = crate::fixture::promotion(&bench, 600 + epoch);
         bench.ok(step);
-        let step = super::fixture_test::activation(&bench);
+        let step = crate::fixture::activation(&bench);
         bench.ok(step);
         bench.close(CloseReason::Crashed, true);
     }

@@ -1,13 +1,13 @@
 //! Changes of a specification: the compare-and-set, what never changes, the roll-back, and how the
 //! planner follows another way of waiting for standbys.
 
-use super::command::{Change, Rejection};
-use super::event::EventKind;
-use super::fixture_test::{Bench, Leader, any, m, plain, report, rules};
-use super::observation::Condition;
-use super::plan_modes_test::Play;
-use super::specification::{REVISIONS_MAX, RefusedSpec};
-use super::state::{ClusterSpec, SynchronousMode};
+use super::plan_modes::Play;
+use crate::command::{Change, Rejection};
+use crate::event::EventKind;
+use crate::fixture::{Bench, Leader, any, m, plain, report, rules};
+use crate::observation::Condition;
+use crate::specification::{REVISIONS_MAX, RefusedSpec};
+use crate::state::{ClusterSpec, SynchronousMode};
 
 fn bench() -> Bench {
     Bench::active("a b c", 1)
@@ -43,7 +43,7 @@ fn a_change_is_made_for_the_revision_in_force() {
     assert_eq!((by.as_str(), changes[0].key.as_str()), ("test", "parameters.work_mem"));
     // The same again is no change.
     let same = update(&bench, |_| {});
-    assert_eq!(bench.run(same), super::Reply::Nothing);
+    assert_eq!(bench.run(same), crate::Reply::Nothing);
 }
 
 #[test]

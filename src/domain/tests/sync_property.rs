@@ -6,19 +6,19 @@ use std::collections::BTreeSet;
 
 use proptest::collection::vec;
 use proptest::prelude::*;
+use quorate_types::{Epoch, GuardId, Lsn, MemberName, NodeName, SystemId};
 
-use super::alarm::{Alarm, AlarmCode};
-use super::candidate::{Proof, choose};
-use super::command::{Basis, Change, Grant, Reply};
-use super::fixture_test::{
+use crate::alarm::{Alarm, AlarmCode};
+use crate::candidate::{Proof, choose};
+use crate::command::{Basis, Change, Grant, Reply};
+use crate::fixture::{
     self, Bench, SYSTEM, TERM, activation, grant, guard, holder, m, numbered, promotion, sealed,
     spec,
 };
-use super::lineage::Lineage;
-use super::observation::{Sealed, Sequence};
-use super::state::{CloseReason, Outcome, Phase, SynchronousMode, Tags};
-use super::sync::{SyncConfig, to_cover, uncovered, unsilenced};
-use super::types::{Epoch, GuardId, Lsn, MemberName, NodeName, SystemId};
+use crate::lineage::Lineage;
+use crate::observation::{Sealed, Sequence};
+use crate::state::{CloseReason, Outcome, Phase, SynchronousMode, Tags};
+use crate::sync::{SyncConfig, to_cover, uncovered, unsilenced};
 
 /// The names of all members, in their order.
 pub const NAMES: [&str; 7] = ["a", "b", "c", "d", "e", "f", "g"];
@@ -56,7 +56,7 @@ pub fn bits<'a>(members: impl IntoIterator<Item = &'a MemberName>) -> u8 {
 pub fn config(epoch: u64, w: u32, members: BTreeSet<MemberName>) -> SyncConfig {
     let w = w.min(members.len() as u32);
     let members = if w == 0 { BTreeSet::new() } else { members };
-    let mut made = SyncConfig { w, members, ..fixture_test::any(epoch, 0, "") };
+    let mut made = SyncConfig { w, members, ..fixture::any(epoch, 0, "") };
     if w > 0 && made.members.len().is_multiple_of(2) {
         made.order = made.members.iter().rev().cloned().collect();
     }
@@ -401,8 +401,7 @@ impl Garbage {
         let holder = if self.right.2 { tenure.map(|t| t.guard.clone()) } else { None };
         let holder = holder.unwrap_or_else(|| guard(self.n));
         let seq = if self.right.2 { state.next_sync } else { self.number };
-        let mut to =
-            SyncConfig { w: self.w, members: subset(self.n), ..fixture_test::any(0, 0, "") };
+        let mut to = SyncConfig { w: self.w, members: subset(self.n), ..fixture::any(0, 0, "") };
         if self.right.0 && self.right.1 {
             let led = tenure.filter(|_| self.flag).map_or(0, |t| bit(&t.member));
             to = config(0, self.w, subset(self.n & bits(state.members.keys()) & !led));

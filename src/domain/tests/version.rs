@@ -1,18 +1,19 @@
 //! Members whose agents are of an older version than the features in use, and a promoted member that
 //! never gets through its barrier for such a reason.
 
-use super::command::Change;
-use super::fixture_test::{
+use quorate_types::Epoch;
+
+use crate::command::Change;
+use crate::fixture::{
     Bench, Leader, any, grant, holder, m, names, primary, promotion, rules, sealed, sealed_report,
     standby,
 };
-use super::level::Level;
-use super::observation::{About, Report};
-use super::plan::{OperationProblem, PROMOTION_DEADLINE, failover_check, switchover_check};
-use super::plan_test::{ended, settled};
-use super::state::CloseReason;
-use super::sync::SyncConfig;
-use super::types::Epoch;
+use crate::level::Level;
+use crate::observation::{About, Report};
+use crate::plan::tests::{ended, settled};
+use crate::plan::{OperationProblem, PROMOTION_DEADLINE, failover_check, switchover_check};
+use crate::state::CloseReason;
+use crate::sync::SyncConfig;
 
 /// The same report by an agent of before the features in use.
 fn old(report: Report) -> Report {

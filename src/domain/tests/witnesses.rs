@@ -1,15 +1,16 @@
 //! The leader compares what the primary reports of a standby with the standby's own report.
 
-use super::command::Change;
-use super::fixture_test::{
+use quorate_types::{Epoch, Lsn};
+
+use crate::command::Change;
+use crate::fixture::{
     Bench, Leader, holder, m, names, primary, report, sealed, sealed_report, standby,
 };
-use super::flushed::record_end;
-use super::level::Level;
-use super::observation::{Condition, Report};
-use super::plan_test::{grantee, settled};
-use super::state::CloseReason;
-use super::types::{Epoch, Lsn};
+use crate::flushed::record_end;
+use crate::level::Level;
+use crate::observation::{Condition, Report};
+use crate::plan::tests::{grantee, settled};
+use crate::state::CloseReason;
 
 fn hear(leader: &mut Leader, name: &str, mut report: Report) {
     report.about.level = Level::SECOND;

@@ -6,7 +6,7 @@ use std::sync::{Mutex, PoisonError};
 use quorate_domain::ControlState;
 use quorate_domain::event::EventKind;
 use quorate_domain::state::CloseReason;
-use quorate_domain::types::ClusterName;
+use quorate_types::ClusterName;
 
 type Counts = BTreeMap<(ClusterName, &'static str), u64>;
 
@@ -74,7 +74,7 @@ impl Tally {
 
 #[cfg(test)]
 mod tests {
-    use quorate_domain::fixture_test::{Bench, cluster};
+    use quorate_domain::fixture::{Bench, cluster};
 
     use super::*;
 

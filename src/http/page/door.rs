@@ -4,9 +4,9 @@ use std::net::IpAddr;
 
 use quorate_domain::access::Role;
 
-use super::super::answer::Port;
-use super::super::request::{Asked, Caller, host_of};
 use super::{Desk, Refusal};
+use crate::answer::Port;
+use crate::request::{Asked, Caller, host_of};
 
 /// Judges one request.
 pub(super) struct Door<'a> {

@@ -11,7 +11,7 @@ use serde_json::Value;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio::time::Instant;
 
-use super::super::server::Body;
+use crate::server::Body;
 
 struct Following {
     hello: Option<String>,

@@ -6,8 +6,8 @@ use std::sync::Mutex;
 use quorate_domain::access::Role;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 
-use super::super::server::serve;
 use super::*;
+use crate::server::serve;
 
 /// A node at 10.0.0.1 that knows one more, and two keys.
 struct Node {

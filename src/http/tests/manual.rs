@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use super::health::PATHS;
-use super::metrics::{TABLE, page};
+use crate::health::PATHS;
+use crate::metrics::{TABLE, page};
 
 fn read(path: &str) -> String {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(path);

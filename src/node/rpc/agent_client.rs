@@ -6,13 +6,12 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use tonic::Code;
-
-use super::wire::{MESSAGE_BYTES_MAX, Method, Transport, TransportError};
-use crate::domain::lookout::Knock;
-use crate::net::{self, Calls, DialOptions, Identity};
-use crate::pb::internal::v1 as pb;
 use pb::agent_client::AgentClient;
+use quorate_agent_rpc::wire::{MESSAGE_BYTES_MAX, Method, Transport, TransportError};
+use quorate_domain::lookout::Knock;
+use quorate_net::{Calls, DialOptions, Identity};
+use quorate_pb::internal::v1 as pb;
+use tonic::Code;
 
 /// About one attempt to renew, in which a lost packet is sent once more.
 const UNACKNOWLEDGED_MAX: Duration = Duration::from_millis(400);
@@ -137,7 +136,7 @@ impl Transport for GrpcTransport {
     }
 
     async fn knock(&self, address: &str, deadline: Duration) -> Knock {
-        match net::knock(address, deadline).await.map_err(|error| error.kind()) {
+        match quorate_net::knock(address, deadline).await.map_err(|error| error.kind()) {
             Err(ErrorKind::ConnectionRefused | ErrorKind::ConnectionReset) => Knock::Refused,
             Err(ErrorKind::TimedOut) => Knock::Silent,
             // What cannot be asked is not gone.

@@ -1,33 +1,32 @@
 //! The answers to agents over gRPC: those of the node's controller, and those of its own agent.
 
+use pb::agent_server::{Agent, AgentServer};
+use quorate_agent_rpc::wire::{MESSAGE_BYTES_MAX, Method, Promises, decode, encode};
+use quorate_controller::Consensus;
+use quorate_controller::Service;
+use quorate_host::clock::Clock;
+use quorate_net::Place;
+use quorate_pb::internal::v1 as pb;
 use tonic::{Request, Response, Status};
 
-use super::Service;
-use crate::clock::Clock;
-use crate::net::Place;
-use crate::pb::internal::v1 as pb;
-use crate::runtime::Runtime;
-use crate::session::wire::{MESSAGE_BYTES_MAX, Method, Promises, decode, encode};
-use pb::agent_server::{Agent, AgentServer};
-
 /// Serves agents by gRPC.
-pub struct GrpcService<RT: Runtime, C> {
-    controller: Place<Service<RT, C>>,
+pub struct GrpcService<R: Consensus, C> {
+    controller: Place<Service<R, C>>,
     promises: Option<Promises>,
 }
 
 /// The service with its bounds, as a server takes it. `promises` are those of the node's agent, where
 /// it has one.
-pub fn server<RT: Runtime, C: Clock>(
-    controller: Place<Service<RT, C>>,
+pub fn server<R: Consensus, C: Clock>(
+    controller: Place<Service<R, C>>,
     promises: Option<Promises>,
-) -> AgentServer<GrpcService<RT, C>> {
+) -> AgentServer<GrpcService<R, C>> {
     AgentServer::new(GrpcService { controller, promises })
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX)
 }
 
-impl<RT: Runtime, C: Clock> GrpcService<RT, C> {
+impl<R: Consensus, C: Clock> GrpcService<R, C> {
     /// The agent's own answer: it needs no controller, and waits for nothing.
     fn promise(&self, body: &[u8]) -> Result<Vec<u8>, Status> {
         let Some(promises) = &self.promises else {
@@ -39,7 +38,7 @@ impl<RT: Runtime, C: Clock> GrpcService<RT, C> {
 }
 
 #[tonic::async_trait]
-impl<RT: Runtime, C: Clock> Agent for GrpcService<RT, C> {
+impl<R: Consensus, C: Clock> Agent for GrpcService<R, C> {
     async fn call(
         &self,
         request: Request<pb::AgentRequest>,

@@ -6,15 +6,14 @@
 use std::time::Duration;
 
 use openraft::AsyncRuntime;
-use tonic::{Code, Request, Response, Status};
-
-use super::service::Service;
-use super::types::Peer;
-use super::wire::{MESSAGE_BYTES_MAX, Method, Transport, TransportError};
-use crate::net::{Calls, DialOptions, Identity, Place};
-use crate::pb::internal::v1 as pb;
 use pb::raft_client::RaftClient;
 use pb::raft_server::{Raft, RaftServer};
+use quorate_net::{Calls, DialOptions, Identity, Place};
+use quorate_pb::internal::v1 as pb;
+use quorate_raft::service::Service;
+use quorate_raft::types::Peer;
+use quorate_raft::wire::{MESSAGE_BYTES_MAX, Method, Transport, TransportError};
+use tonic::{Code, Request, Response, Status};
 
 /// After this long without an answer a connection is dialled anew: well before an election, and
 /// after several heartbeats, so that a busy peer is not dialled again and again.

@@ -8,12 +8,11 @@
 
 use std::time::Duration;
 
+use quorate_domain::glance::Takeover;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-
-use crate::domain::glance::Takeover;
 
 /// The port of OTLP over HTTP.
 const PORT: u16 = 4318;
@@ -151,11 +150,11 @@ pub fn trace(control_plane: &str, cluster: &str, takeover: &Takeover) -> Option<
 
 #[cfg(test)]
 mod tests {
+    use quorate_domain::state::CloseReason;
+    use quorate_types::{Epoch, MemberName, WallMillis};
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::domain::state::CloseReason;
-    use crate::domain::types::{Epoch, MemberName, WallMillis};
 
     fn takeover() -> Takeover {
         let member = |name: &str| MemberName::new(name).unwrap();

@@ -123,6 +123,6 @@ pub fn clear_files(layout: &Layout, user: &OsUser) -> Result<(), Error> {
     for (name, text) in [("postgresql.base.conf", CLEARED), ("postgresql.auto.conf", AUTO)] {
         files::write_if_changed(&layout.pgdata.join(name), text, 0o600, user)?;
     }
-    files::remove_if_exists(&layout.pgdata.join(crate::domain::specification::STORED_FILE))?;
+    files::remove_if_exists(&layout.pgdata.join(quorate_domain::specification::STORED_FILE))?;
     Ok(())
 }

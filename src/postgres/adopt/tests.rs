@@ -171,7 +171,7 @@ fn the_way_back_puts_the_configuration_where_it_was() {
     // Begun anew, as after a restart of the machine: what is ours by now is not put back.
     keep_aside(&data, &aside, &user, &user, Path::new("/nonexistent")).unwrap();
     for _ in 0..2 {
-        let script = aside.join(super::super::distribution::UNDO);
+        let script = aside.join(crate::distribution::UNDO);
         let done = std::process::Command::new("sh").arg(script).output().unwrap();
         assert!(done.status.success(), "{done:?}");
         for (name, text) in theirs {
@@ -215,7 +215,7 @@ fn rules_of_our_form_are_left_out_and_told() {
 #[test]
 fn an_include_of_what_the_user_may_not_read_gives_nothing_away() {
     let Ok(user) = OsUser::resolve(Some("nobody")) else {
-        quorate_skip::skip!("switching to the user nobody needs root")
+        quorate_testkit::skip!("switching to the user nobody needs root")
     };
     let dir = tempfile::tempdir().unwrap();
     let mode = |path: &Path, mode| {

@@ -51,7 +51,7 @@ impl Bench {
     fn of_root() -> Option<Self> {
         let mut bench = Bench::new();
         if bench.us.uid() != 0 {
-            quorate_skip::skip!("changing the owner of a file needs root");
+            quorate_testkit::skip!("changing the owner of a file needs root");
         }
         bench.postgres = OsUser::resolve(Some("nobody")).unwrap();
         mode_of(bench.dir.path(), 0o755);
@@ -340,7 +340,7 @@ fn who_may_not_turn_it_off_says_what_to_run() {
         let words = said(&start_conf, &other).unwrap();
         assert!(words.contains("user nobody") && words.contains("write `disabled`"), "{words}");
     } else {
-        quorate_skip::skip_part!("switching to the user nobody needs root");
+        quorate_testkit::skip_part!("switching to the user nobody needs root");
     }
 }
 

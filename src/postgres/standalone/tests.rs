@@ -2,11 +2,11 @@
 
 use std::fs;
 
+use quorate_types::{ClusterName, Epoch, MemberName};
+
 use super::*;
-use crate::adopt;
 use crate::distribution::Machine;
-use crate::domain::types::{ClusterName, Epoch, MemberName};
-use crate::{start, tls};
+use crate::{adopt, start, tls};
 
 const OPERATOR_RULE: &str = "host app app 192.0.2.0/24 scram-sha-256";
 

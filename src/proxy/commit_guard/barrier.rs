@@ -3,16 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_pgwire::frames::{HEAD, message};
+use quorate_pgwire::protocol::{backend, frontend};
+use quorate_pgwire::refusal::field;
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::warn;
 
 use super::gate::GateState;
 use super::is_interrupted_wait;
 use super::side_connection::Connector;
-use crate::frames::{HEAD, message};
 use crate::place::Place;
-use crate::protocol::{backend, frontend};
-use crate::refusal::field;
 use crate::sessions::order;
 use crate::wire::Wire;
 

@@ -5,16 +5,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use quorate_pgwire::frames::{HEAD, message};
+use quorate_pgwire::protocol::{backend, frontend};
+use quorate_pgwire::refusal::field;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use crate::frames::{HEAD, message};
 use crate::login::{self, Failure, Secret};
 use crate::opening::{self, Opening, Start};
 use crate::place::Place;
-use crate::protocol::{backend, frontend};
 use crate::reach::Reach;
-use crate::refusal::field;
 use crate::relay::{Row, ask};
 use crate::scram::Keys;
 use crate::session::Port;

@@ -5,11 +5,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_proxy::{Authority, Certificate};
+use quorate_config::{Problem, Tls, read_private};
 use tokio::sync::watch;
 use tracing::{info, warn};
 
-use crate::config::{Problem, Tls, read_private};
+use crate::{Authority, Certificate};
 
 /// How often its files are looked at.
 const LOOK_EVERY: Duration = Duration::from_secs(10);

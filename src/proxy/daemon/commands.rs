@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use quorate_proxy::{ClientId, Filter, Ledger};
+use quorate_client::{Client, Connection, Error};
+use quorate_pb::v1::{self, ProxyAction, ProxyOutcome};
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info};
 
 use super::listing::{self, count};
 use super::tell;
-use crate::client::{Client, Connection, Error};
-use crate::pb::v1::{self, ProxyAction, ProxyOutcome};
+use crate::{ClientId, Filter, Ledger};
 
 /// Rows per part of a result. Even the longest rows then stay below the API's 1 MiB limit on requests.
 const PART_ROWS: usize = 500;

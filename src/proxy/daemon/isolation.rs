@@ -9,11 +9,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_proxy::Routes;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::net::UnixStream;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
+
+use crate::Routes;
 
 /// The name of the daemon's socket in `run_dir`.
 pub const SOCKET: &str = "proxy.sock";
@@ -114,7 +115,7 @@ impl Holds {
             !is_replaced && hold.until.is_none_or(|until| now < until)
         });
         for (name, hold) in self.0.iter().filter(|(_, hold)| hold.from <= now) {
-            let applies = |c: &quorate_proxy::Cluster| c.epoch == hold.epoch && !c.ended;
+            let applies = |c: &crate::Cluster| c.epoch == hold.epoch && !c.ended;
             if routes.clusters.get(name).is_some_and(applies)
                 && let Some(cluster) = Arc::make_mut(&mut routes).clusters.get_mut(name)
             {
@@ -173,9 +174,8 @@ async fn receive_reports(socket: PathBuf, reports: mpsc::Sender<Report>) {
 
 #[cfg(test)]
 mod tests {
-    use quorate_proxy::Cluster;
-
     use super::*;
+    use crate::Cluster;
 
     const SECOND: Duration = Duration::from_secs(1);
 

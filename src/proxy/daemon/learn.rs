@@ -4,14 +4,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_proxy::Routes;
+use quorate_client::Client;
+use quorate_pb::v1;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
 use super::translate::Translator;
-use crate::client::Client;
-use crate::pb::v1;
+use crate::Routes;
 
 /// How often the leader says something, also without news.
 const HEARTBEAT: Duration = Duration::from_millis(500);
@@ -69,7 +69,7 @@ impl Learner {
             heartbeat_ms,
             glance: false,
         };
-        let call = |mut c: crate::client::Connection, request| async move {
+        let call = |mut c: quorate_client::Connection, request| async move {
             c.watch_status(request).await
         };
         let mut stream = match client.ask(true, &request, call).await {

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_proxy::{ClientInfo, ClientState, Filter, Ledger, ServerState, Usage, truncate_name};
+use quorate_pb::v1;
 
-use crate::pb::v1;
+use crate::{ClientInfo, ClientState, Filter, Ledger, ServerState, Usage, truncate_name};
 
 /// Maximum length of the reason why a client cannot move, in characters.
 const REASON_CHARS_MAX: usize = 200;

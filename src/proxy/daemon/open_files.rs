@@ -1,8 +1,9 @@
 //! The proxy's limit on open files.
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use quorate_proxy::{ClusterSettings, Consistency, Settings};
 use tracing::warn;
+
+use crate::{ClusterSettings, Consistency, Settings};
 
 /// Linux's default `fs.nr_open`, above which a limit cannot be set.
 const SYSTEM_MAX: u64 = 1 << 20;

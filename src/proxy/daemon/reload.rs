@@ -5,11 +5,10 @@ use std::path::PathBuf;
 
 use nix::sys::signal::{self, kill};
 use nix::unistd::getppid;
+use quorate_host::service_manager::ServiceManager;
 use tokio::process::{Child, Command};
 use tokio::signal::unix::Signal;
 use tracing::{info, warn};
-
-use crate::service_manager::ServiceManager;
 
 /// Has the number of the process that this one was started by, to follow it.
 const FOLLOWS: &str = "HANODE_PROXY_FOLLOWS";

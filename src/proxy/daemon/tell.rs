@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-use quorate_proxy::{Account, Filter, Ledger, Told, UsageTracker};
+use quorate_client::{Client, Connection, Error};
+use quorate_pb::v1;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -11,8 +12,7 @@ use tracing::debug;
 
 use super::commands;
 use super::listing::{self, count};
-use crate::client::{Client, Connection, Error};
-use crate::pb::v1;
+use crate::{Account, Filter, Ledger, Told, UsageTracker};
 
 /// How often it is told.
 const EVERY: Duration = Duration::from_secs(3);

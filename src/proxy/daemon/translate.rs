@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_proxy::{Cluster, Lag, Routes, Server, Standby, lsn};
+use quorate_pb::v1::{self, MemberRole, OperationKind, OperationState, Reachability, TenureStage};
 
-use crate::pb::v1::{self, MemberRole, OperationKind, OperationState, Reachability, TenureStage};
+use crate::{Cluster, Lag, Routes, Server, Standby, lsn};
 
 /// What a primary says that is to hand over, and writes out first what its stop would have to write. That may take
 /// long, and it serves its clients meanwhile.
@@ -195,7 +195,7 @@ mod tests {
     /// A long checkpoint comes before the stop: nobody waits for that.
     #[test]
     fn the_gate_is_for_the_stop_alone() {
-        let source = include_str!("../agent/steps/ready.rs");
+        let source = include_str!("../../agent/steps/ready.rs");
         assert!(source.contains(WRITES_OUT), "who hands over says it in other words");
         let writes = translated(|c| {
             c.operation = Some(v1::Operation {

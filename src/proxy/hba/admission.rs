@@ -5,9 +5,10 @@
 
 use std::sync::Arc;
 
+use quorate_pgwire::refusal::Refusal;
+
 use super::matching::{Candidates, Login, Origin, ServerHost, Unknown};
 use super::rules::{Method, Rule, Rules};
-use crate::refusal::Refusal;
 use crate::wire::Wire;
 
 /// The first authentication request of a server.

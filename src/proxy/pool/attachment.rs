@@ -16,6 +16,8 @@ use std::pin::Pin;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use quorate_pgwire::frames::batch;
+use quorate_pgwire::refusal::Refusal;
 use tokio::time::{Instant, Sleep, sleep_until};
 
 use super::client::{Client, Next, Resume, idle_timeout};
@@ -25,13 +27,10 @@ use super::routing::Route;
 use super::server::Server;
 use super::session_state::Mobility;
 use crate::flow::Backlog;
-use crate::frames::batch;
 use crate::login::Failure;
 use crate::place::Seat;
-use crate::refusal::Refusal;
 use crate::session::Port;
 use crate::sessions::order;
-
 use forward::Event;
 
 /// A session is inspected at most this long after it was used, so that it can continue after a failover.

@@ -5,6 +5,9 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use quorate_pgwire::frames::{self, batch, message};
+use quorate_pgwire::protocol::{backend, frontend};
+use quorate_pgwire::refusal::Refusal;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::debug;
 
@@ -19,12 +22,9 @@ use super::session_state::{Isolation, SessionState};
 use crate::account::count;
 use crate::commit_guard::CommitGuard;
 use crate::flow::{BUFFER, Backlog, read};
-use crate::frames::{self, batch, message};
 use crate::login::Failure;
 use crate::place::Seat;
 use crate::positions::{Sight, WANT, too_old};
-use crate::protocol::{backend, frontend};
-use crate::refusal::Refusal;
 use crate::session::{Port, Spread};
 use crate::sessions::{Open, order};
 use crate::wire::{Wire, farewell};

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_pgwire::frames::HEAD;
+use quorate_pgwire::refusal::{Refusal, field};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use super::allocator::{Grant, Pool, Pools, Request};
 use super::group::Group;
 use super::server::{CLOSE_TIMEOUT, Class, NewSession, Server, Target, terminate};
-use crate::frames::HEAD;
 use crate::login::Failure;
-use crate::refusal::{Refusal, field};
 use crate::scram::Keys;
 use crate::session::{Port, nobody};
 

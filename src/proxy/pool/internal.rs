@@ -3,12 +3,13 @@
 //! They are prepared under names of their own, which leaves the client's unnamed statement alone and saves planning
 //! them at every handoff. They run with the client's settings, so every name in them is qualified.
 
-use crate::frames::{HEAD, message};
+use quorate_pgwire::frames::{HEAD, message};
+use quorate_pgwire::protocol::{backend as reply, frontend};
+use quorate_pgwire::refusal::field;
+
 use crate::login::{Failure, columns, gone};
 use crate::pool::exchange::IDLE;
 use crate::pool::session_state::BackendState;
-use crate::protocol::{backend as reply, frontend};
-use crate::refusal::field;
 use crate::relay::Row;
 use crate::wire::Wire;
 

@@ -6,6 +6,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_pgwire::frames::message;
+use quorate_pgwire::protocol::backend;
+use quorate_pgwire::refusal::Refusal;
+use quorate_pgwire::sql::NAME_MAX;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::allocator::{Grant, Pool, Pools, Request};
@@ -16,15 +20,11 @@ use super::parameters::{APPLICATION_NAME, Parameters};
 use super::server::{Class, NewSession, OPEN_TIMEOUT, Server, Target, timed_out};
 use super::session_state::{Isolation, SessionState};
 use super::startup::Startup;
-use crate::frames::message;
 use crate::login::{self, Entered, Failure};
 use crate::opening::{Replication, Start};
-use crate::protocol::backend;
-use crate::refusal::Refusal;
 use crate::scram::{Keys, Verifier};
 use crate::session::{Port, nobody};
 use crate::sessions::{Connected, Open, lock};
-use crate::sql::NAME_MAX;
 use crate::state::literal;
 use crate::wire::Wire;
 

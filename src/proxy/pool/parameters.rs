@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::frames::{self, HEAD, message};
-use crate::protocol::backend;
-use crate::sql::split_cstring;
+use quorate_pgwire::frames::{self, HEAD, message};
+use quorate_pgwire::protocol::backend;
+use quorate_pgwire::sql::split_cstring;
 
 /// Reported parameters that decide how the constants in a statement are read.
 const AFFECT_CONSTANTS: [&str; 5] =

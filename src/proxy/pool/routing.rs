@@ -7,6 +7,9 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use quorate_pgwire::frames::{self, HEAD};
+use quorate_pgwire::protocol::frontend;
+use quorate_pgwire::sql::split_cstring;
 use tokio::time::Instant;
 
 use super::group::Group;
@@ -15,11 +18,8 @@ use super::internal::{self, Internal, column};
 use super::server::Server;
 use super::session_state::{Isolation, SessionState};
 use super::statements::significant;
-use crate::frames::{self, HEAD};
-use crate::protocol::frontend;
 use crate::reads::{self, Reads};
 use crate::sessions::lock;
-use crate::sql::split_cstring;
 
 /// Verdicts are checked again after this time, or after [`REFRESH_FACTOR`] times the duration of the check.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
@@ -216,8 +216,9 @@ pub(super) async fn check(
 
 #[cfg(test)]
 mod tests {
+    use quorate_pgwire::frames::message;
+
     use super::*;
-    use crate::frames::message;
 
     #[test]
     fn a_batch_is_routed_as_a_whole() {

@@ -6,6 +6,8 @@ use std::task::Poll;
 use std::thread::{self, ThreadId};
 use std::time::Duration;
 
+use quorate_pgwire::frames::{self, HEAD, message};
+use quorate_pgwire::protocol::{backend as reply, frontend};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
 
@@ -15,10 +17,8 @@ use super::parameters::{APPLICATION_NAME, Parameters};
 use super::session_state::{BackendState, Isolation};
 use super::slot::{Slot, Usage};
 use crate::flow::read;
-use crate::frames::{self, HEAD, message};
 use crate::login::{self, Entered, Failure, Role};
 use crate::opening::{Key, Start};
-use crate::protocol::{backend as reply, frontend};
 use crate::reach::Reach;
 use crate::scram::Keys;
 use crate::wire::Wire;

@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
-use crate::frames::message;
+use quorate_pgwire::frames::message;
+use quorate_pgwire::protocol::backend;
+
 use crate::opening::{Replication, Start};
-use crate::protocol::backend;
 
 /// The protocol version of pooled connections.
 const VERSION: u32 = 3 << 16;

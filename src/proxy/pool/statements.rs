@@ -8,11 +8,12 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use quorate_pgwire::frames::message;
+use quorate_pgwire::protocol::frontend;
+use quorate_pgwire::sql::{self, Lexer, NAME_MAX, Token, is_relative_time, split_cstring};
+
 use super::parameters::Parameters;
-use crate::frames::message;
-use crate::protocol::frontend;
 use crate::reads::{self, Reads};
-use crate::sql::{self, Lexer, NAME_MAX, Token, is_relative_time, split_cstring};
 use crate::state::literal;
 use crate::touch::Effect;
 

@@ -3,7 +3,7 @@
 use super::exchange::{Exchange, Stop};
 use super::session_state::{BackendState, SessionState};
 pub(crate) use super::startup::Startup;
-use crate::frames;
+use quorate_pgwire::frames;
 
 /// What a client receives for `input`, which both sides deliver in pieces of the given size. `connect` makes a server.
 /// With `moves`, the client gets another server after each batch. `None` if the input breaks the protocol.

@@ -5,14 +5,14 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use quorate_domain::ControlState;
+use quorate_domain::generation::Generation;
+use quorate_domain::level::Level;
 use serde::{Deserialize, Serialize};
 
 use super::sealed::{self, BYTES_MAX, SealError};
-use crate::domain::ControlState;
-use crate::domain::generation::Generation;
-use crate::domain::level::Level;
-pub use crate::domain::nodes::Controller;
-use crate::domain::types::WallMillis;
+pub use quorate_domain::nodes::Controller;
+use quorate_types::WallMillis;
 
 const KIND: &str = "snapshot";
 

@@ -6,11 +6,11 @@ use std::sync::Arc;
 
 use nix::fcntl::Flock;
 use nix::unistd::{Uid, User, geteuid};
+use quorate_raft::kv::{self, KvEngine};
+use quorate_raft::offline::{self, Contents, OfflineError};
 
 use super::lock::{LockError, lock};
-use crate::raft::kv::{self, KvEngine};
-use crate::raft::kv_rocks::KvRocks;
-use crate::raft::offline::{self, Contents, OfflineError};
+use crate::kv_rocks::KvRocks;
 
 /// A locked data directory with its store.
 pub struct Place {

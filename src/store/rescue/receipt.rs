@@ -2,15 +2,15 @@
 
 use std::collections::BTreeSet;
 
+use quorate_domain::generation::Generation;
+use quorate_raft::identity::Beneficiary;
+use quorate_raft::offline::Contents;
+use quorate_raft::wire::StoreId;
+use quorate_types::WallMillis;
 use serde::{Deserialize, Serialize};
 
 use super::recover::Refusal;
 use super::sealed::{self, SealError};
-use crate::domain::generation::Generation;
-use crate::domain::types::WallMillis;
-use crate::raft::identity::Beneficiary;
-use crate::raft::offline::Contents;
-use crate::raft::wire::StoreId;
 
 const KIND: &str = "receipt";
 

@@ -8,16 +8,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quorate_domain::generation::Generation;
+use quorate_domain::rescue::{self, Recovery, Source};
+use quorate_domain::rule;
+use quorate_domain::rule::Rule;
+use quorate_raft::Peer;
+use quorate_raft::identity::Ended;
+use quorate_raft::offline::{Beginning, Contents};
+use quorate_types::WallMillis;
+
 use super::generation_after;
 use super::receipt::Receipt;
-use crate::domain::generation::Generation;
-use crate::domain::rescue::{self, Recovery, Source};
-use crate::domain::rule;
-use crate::domain::rule::Rule;
-use crate::domain::types::WallMillis;
-use crate::raft::Peer;
-use crate::raft::identity::Ended;
-use crate::raft::offline::{Beginning, Contents};
 
 /// What the operator says.
 #[derive(Debug, Clone, Default)]

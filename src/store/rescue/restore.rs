@@ -5,14 +5,15 @@
 
 use std::collections::BTreeSet;
 
+use quorate_domain::generation::Generation;
+use quorate_domain::rescue::{self, Recovery, Source};
+use quorate_raft::Peer;
+use quorate_raft::offline::Beginning;
+use quorate_raft::wire::StoreId;
+
 use super::file::{Controller, Saved};
 use super::generation_after;
 use super::recover::{Plan, Refusal, Statement};
-use crate::domain::generation::Generation;
-use crate::domain::rescue::{self, Recovery, Source};
-use crate::raft::Peer;
-use crate::raft::offline::Beginning;
-use crate::raft::wire::StoreId;
 
 /// How far clocks may differ, in seconds.
 const DAY_S: u64 = 24 * 60 * 60;

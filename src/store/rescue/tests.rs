@@ -2,21 +2,22 @@
 
 use std::sync::Arc;
 
+use quorate_domain::generation::Generation;
+use quorate_domain::level::Level;
+use quorate_domain::nodes::{Node, Removed};
+use quorate_raft::Peer;
+use quorate_raft::identity::{Beneficiary, Ended};
+use quorate_raft::kv::KvEngine;
+use quorate_raft::kv_mem::KvMem;
+use quorate_raft::offline::{self, Beginning, Contents};
+use quorate_raft::wire::StoreId;
+use quorate_types::WallMillis;
+
 use super::file::{Controller, Saved};
 use super::place::{Place, PlaceError};
 use super::receipt::Receipt;
 use super::recover::{Refusal, Statement, plan};
 use super::{SealError, generation_after, restore};
-use crate::domain::generation::Generation;
-use crate::domain::level::Level;
-use crate::domain::nodes::{Node, Removed};
-use crate::domain::types::WallMillis;
-use crate::raft::Peer;
-use crate::raft::identity::{Beneficiary, Ended};
-use crate::raft::kv::KvEngine;
-use crate::raft::kv_mem::KvMem;
-use crate::raft::offline::{self, Beginning, Contents};
-use crate::raft::wire::StoreId;
 
 const AT: WallMillis = WallMillis(1_700_000_000_000);
 
@@ -124,7 +125,7 @@ fn the_longest_log_wins_and_strange_receipts_do_not_count() {
 #[test]
 fn an_old_generation_recovers_nothing() {
     let mut own = contents((3, 10));
-    own.ended = Some(crate::raft::identity::Ended::Superseded { by: Generation(5) });
+    own.ended = Some(quorate_raft::identity::Ended::Superseded { by: Generation(5) });
     let refused = plan(&own, &says(vec![], &["n2", "n3"])).unwrap_err();
     assert_eq!(refused.rule().name, "recovery.newest-generation");
 }
@@ -296,7 +297,7 @@ fn a_store_is_begun_read_and_retired() {
 #[test]
 fn a_directory_of_another_user_is_left_alone() {
     if !nix::unistd::geteuid().is_root() {
-        quorate_skip::skip!("changing the owner of a directory needs root");
+        quorate_testkit::skip!("changing the owner of a directory needs root");
     }
     let dir = tempfile::tempdir().unwrap();
     drop(Place::create(&dir.path().join("data/dir")).unwrap());

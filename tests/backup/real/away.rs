@@ -2,10 +2,10 @@
 
 use quorate_backup::keep::{self, Member, Plan};
 use quorate_domain::backup::Note;
-use quorate_domain::types::Lsn;
 use quorate_postgres::access::Access;
 use quorate_postgres::connect;
 use quorate_postgres::credentials::{Login, Password};
+use quorate_types::Lsn;
 
 use super::*;
 
@@ -113,12 +113,12 @@ async fn the_log_goes_to_the_site_that_is_left_and_is_kept_while_none_is() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_silent_site_does_not_hold_up_the_log() {
-    let (server, store) = (Postgres::primary(), store::Server::start("secret"));
+    let (server, store) = (Postgres::primary(), quorate_servers::mock_s3::Server::start("secret"));
     directory(server.root.path().join("south"));
     let sites = [bucket(&store), site(&server, "south")];
     // A new place gets its key only where all sites answer.
     keep::place(&member(&server), &Sites::open(&sites, 1).unwrap()).await.unwrap();
-    store.state().always = Some(store::Fault::Slow(Duration::from_secs(3600)));
+    store.state().always = Some(quorate_servers::mock_s3::Fault::Slow(Duration::from_secs(3600)));
     let _keeper = start_at(&server, &sites);
     is_sent(&server).await;
     note(&server, "it is told, and backups are still looked after", |note| {
@@ -149,14 +149,15 @@ async fn a_damaged_page_raises_the_alarm() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failing_repository_does_not_delay_a_base_backup() {
-    let (server, store) = (Postgres::primary(), store::Server::start("secret"));
+    let (server, store) = (Postgres::primary(), quorate_servers::mock_s3::Server::start("secret"));
     directory(server.root.path().join("south"));
     let sites = Sites::open(&[bucket(&store), site(&server, "south")], 1).unwrap();
     // Any request that waits for the failing repository outlasts the test.
     let sites = sites.patience(SOON * 10);
     let (member, progress) = (member(&server), Arc::default());
     let place = keep::place(&member, &sites).await.unwrap();
-    store.state().intercept = Some(Box::new(|_| Some(store::refused(503, "SlowDown", ""))));
+    store.state().intercept =
+        Some(Box::new(|_| Some(quorate_servers::mock_s3::refused(503, "SlowDown", ""))));
     let backup = keep::take(&member, &place, &PLAN, true, &progress);
     tokio::time::timeout(SOON, backup).await.expect("it waits").unwrap();
 }

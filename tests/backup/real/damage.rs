@@ -6,7 +6,6 @@ use std::fs;
 use std::panic::AssertUnwindSafe;
 
 use futures_util::FutureExt as _;
-
 use quorate_backup::check::{self, Options};
 use quorate_backup::keep::{self, Catalog, Place, RestorePlan};
 use quorate_backup::log::{DamageStop, Gatherer, Piece, Shipper, Source, now};
@@ -14,9 +13,9 @@ use quorate_backup::restore::WallMicros;
 use quorate_backup::trial::{self, Selection, Trial, Verification};
 use quorate_backup::{Error, retention};
 use quorate_domain::backup::Coverage;
-use quorate_domain::types::Lsn;
 use quorate_postgres::os_user::OsUser;
 use quorate_postgres::wal::Segment;
+use quorate_types::Lsn;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 

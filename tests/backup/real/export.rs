@@ -8,10 +8,10 @@ use quorate_backup::export::{self, Wal, WalRange};
 use quorate_backup::keep::Place;
 use quorate_backup::log::{Shipper, Source};
 use quorate_backup::{Keys, Sites, base};
-use quorate_domain::types::{Lsn, Timeline};
+use quorate_servers::archived_postgres::{Postgres, directory, text};
+use quorate_types::{Lsn, Timeline};
 
-use super::server::{Postgres, directory, text};
-use super::{backup, content, verify};
+use crate::{backup, content, verify};
 
 const SEGMENT_BYTES: u64 = 16 << 20;
 

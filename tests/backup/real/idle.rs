@@ -3,15 +3,15 @@
 use quorate_backup::keep::{self, Intervals, Member, Plan, Signals};
 use quorate_backup::log::{Gatherer, now};
 use quorate_domain::backup::{Coverage, Note};
-use quorate_domain::types::Lsn;
 use quorate_postgres::probe::{self, Outcome};
 use quorate_postgres::sql::Session;
+use quorate_types::Lsn;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::away::{PLAN, member, site};
 use super::*;
+use crate::away::{PLAN, member, site};
 
 const NEVER: Duration = Duration::from_secs(86_400);
 

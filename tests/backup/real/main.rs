@@ -8,10 +8,6 @@ mod damage;
 mod export;
 mod idle;
 mod minio;
-mod server;
-#[allow(dead_code, reason = "its other faults are for the tests of stores")]
-#[path = "../stores/server.rs"]
-mod store;
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::FileExt as _;
@@ -23,8 +19,8 @@ use std::time::Duration;
 use quorate_backup::base::{self, Progress, Summary};
 use quorate_backup::restore::{self, Recovery, Target, Then};
 use quorate_backup::{Seal, Sites};
-use quorate_domain::types::{Timeline, WallMillis};
-use server::{Postgres, directory, run, text};
+use quorate_servers::archived_postgres::{Postgres, directory, run, text};
+use quorate_types::{Timeline, WallMillis};
 
 /// Longest wait for anything that comes soon.
 const SOON: Duration = Duration::from_secs(60);
@@ -86,7 +82,7 @@ fn back(of: &Postgres, backup: &Summary, into: PathBuf) -> restore::Job {
         backup: backup.id.clone(),
         tablespaces: BTreeMap::new(),
         wal: None,
-        owner: server::user(),
+        owner: quorate_servers::archived_postgres::user(),
         recovery: Some(Recovery {
             target: Target::Latest,
             inclusive: true,
@@ -321,7 +317,7 @@ async fn a_damaged_page_is_told() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_of_many_days_is_restored_by_few_requests() {
-    let (a, server) = (Postgres::primary(), store::Server::start("secret"));
+    let (a, server) = (Postgres::primary(), quorate_servers::mock_s3::Server::start("secret"));
     let store = Store { sites: Sites::open(&[bucket(&server)], 1).unwrap(), ..Store::new() };
     // 40 MB, so 20 parts. Each day changes some pages of every one.
     a.ask(
@@ -345,7 +341,7 @@ async fn a_backup_of_many_days_is_restored_by_few_requests() {
 }
 
 /// A site at the store of the tests.
-fn bucket(store: &store::Server) -> quorate_backup::Place {
+fn bucket(store: &quorate_servers::mock_s3::Server) -> quorate_backup::Place {
     quorate_backup::Place {
         address: "s3://bucket".to_owned(),
         endpoint: Some(format!("http://{}", store.address)),

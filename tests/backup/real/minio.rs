@@ -1,20 +1,18 @@
 //! The backup path against a real S3 server. `make test-s3` runs these tests.
 
-mod server;
-
 use quorate_backup::log::{self, Gatherer, Shipper, Source};
 use quorate_backup::retention::{self, Rules};
 use quorate_backup::{Error, Keys, Owner, Place};
-use quorate_domain::types::Lsn;
+use quorate_servers::minio::{KMS_KEY, Minio, SECRET};
+use quorate_types::Lsn;
 
-use self::server::{KMS_KEY, Minio, SECRET};
 use super::*;
 
 const SEGMENT_BYTES: u64 = 16 << 20;
 const DAY_MS: u64 = 24 * 3600 * 1000;
 
 fn start() -> (Minio, Place) {
-    let minio = Minio::start(super::server::port::free_port());
+    let minio = Minio::start(quorate_testkit::port::free_port());
     let place = Place {
         address: "s3://company-backups/quorate".to_owned(),
         endpoint: Some(format!("http://127.0.0.1:{}", minio.port)),

@@ -2,10 +2,6 @@
 
 #![allow(clippy::disallowed_methods, reason = "real stores and real time")]
 
-#[path = "../../../../tests/it/support/port.rs"]
-mod port;
-mod server;
-
 mod buckets;
 mod credentials;
 mod network;
@@ -19,7 +15,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_backup::{Error, Owner, Place, Seal, Sites};
-use server::{Answer, Fault, Request, Server, refused};
+use quorate_servers::mock_s3::{Answer, Fault, Request, Server, refused};
 
 const SECRET: &str = "the/secret+of=tests";
 
@@ -66,17 +62,6 @@ async fn write_error(place: Place) -> String {
 #[track_caller]
 fn assert_contains(text: &str, part: &str) {
     assert!(text.contains(part), "{part:?} is not in {text:?}");
-}
-
-impl Server {
-    fn intercept(&self, intercept: impl FnMut(&Request) -> Option<Answer> + Send + 'static) {
-        self.state().intercept = Some(Box::new(intercept));
-    }
-
-    /// The number of requests whose method and path start like this.
-    fn count(&self, start: &str) -> usize {
-        self.state().asked.iter().filter(|request| request.starts_with(start)).count()
-    }
 }
 
 /// Runs every operation against one store.
@@ -134,7 +119,8 @@ async fn a_store_of_googles_kind_does_all() {
 
 #[tokio::test]
 async fn azurite_does_all() {
-    let (root, port) = (Path::new(env!("CARGO_MANIFEST_DIR")).join("../.."), port::free_port());
+    let (root, port) =
+        (Path::new(env!("CARGO_MANIFEST_DIR")).join("../.."), quorate_testkit::port::free_port());
     let mut node = Command::new(root.join("scripts/node.sh"));
     node.arg(root.join("tests/clients/azurite.js")).arg(port.to_string());
     let mut node = node.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();

@@ -6,11 +6,12 @@ mod local;
 mod operation;
 mod report;
 
-use crate::domain::ClusterState;
-use crate::domain::lineage::{Entry, Lineage};
-use crate::domain::observation::Sealed;
-use crate::domain::sync::SyncConfig;
-use crate::domain::types::{ClusterName, Epoch, GuardId, Lsn, MemberName, NodeName, SystemId};
+use quorate_domain::ClusterState;
+use quorate_domain::lineage::{Entry, Lineage};
+use quorate_domain::observation::Sealed;
+use quorate_domain::sync::SyncConfig;
+use quorate_types::{ClusterName, Epoch, GuardId, Lsn, MemberName, NodeName, SystemId};
+
 use crate::input::Input;
 
 pub use command::command;

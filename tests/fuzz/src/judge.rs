@@ -1,7 +1,7 @@
 //! What must hold of every step of the domain, whatever the command.
 
-use crate::domain::apply::Position;
-use crate::domain::{Command, ControlState, Reply, apply, invariants};
+use quorate_domain::{Command, ControlState, Reply, invariants};
+use quorate_domain::{Position, apply};
 
 /// Applies a command, and panics where `apply` breaks its word: a command that is refused or has no
 /// effect changes nothing, and every invariant holds afterwards.

@@ -19,23 +19,3 @@ mod target;
 
 pub use seeds::seeds;
 pub use target::{TARGETS, Target, find};
-
-// Production code, of which only part is used here.
-#[allow(dead_code)]
-#[path = "../../../src/raft/mod.rs"]
-pub mod raft;
-#[allow(dead_code)]
-#[path = "../../../src/runtime.rs"]
-pub mod runtime;
-#[allow(dead_code)]
-#[path = "../../../src/session/mod.rs"]
-pub mod session;
-
-pub use quorate_api::{self as api, convert};
-pub use quorate_config as config;
-pub use quorate_domain::{self as domain, view};
-pub use quorate_guard as guard;
-pub use quorate_host::{clock, resolver, small_file, watch};
-pub use quorate_net as net;
-pub use quorate_pb as pb;
-pub use quorate_postgres as postgres;

@@ -7,25 +7,26 @@ use openraft::EntryPayload;
 use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
 use openraft_rt_tokio::TokioRuntime;
 use prost::Message;
-use serde::Serialize;
-
-use crate::domain::command::Change;
-use crate::domain::observation::Report;
-use crate::domain::record::MemberRecord;
-use crate::domain::types::{BootTime, Epoch, GuardId, MemberName, NodeName};
-use crate::domain::{ClusterState, Command};
-use crate::generate;
-use crate::guard::protocol::{Reply, Request};
-use crate::guard::status::{Exit, FencingKind, Status, TreeState};
-use crate::guard::{Credentials, StartSpec};
-use crate::input::Input;
-use crate::pb::v1;
-use crate::raft::types::{Entry, LeaderId, Peer, Proposal, SnapshotMeta, TypeConfig, Vote, log_id};
-use crate::raft::wire::{self, Chunk, Header, Hello, StoreId};
-use crate::session::wire::{
+use quorate_agent_rpc::wire::{
     Claim, PollReply, PollRequest, RegisterRequest, RenewRequest, ReportRequest, SessionError,
 };
-use crate::states;
+use quorate_domain::command::Change;
+use quorate_domain::observation::Report;
+use quorate_domain::record::MemberRecord;
+use quorate_domain::{ClusterState, Command};
+use quorate_guard::protocol::{Reply, Request};
+use quorate_guard::status::{Exit, FencingKind, Status, TreeState};
+use quorate_guard::{Credentials, StartSpec};
+use quorate_pb::v1;
+use quorate_raft::types::{
+    Entry, LeaderId, Peer, Proposal, SnapshotMeta, TypeConfig, Vote, log_id,
+};
+use quorate_raft::wire::{self, Chunk, Header, Hello, StoreId};
+use quorate_types::{BootTime, Epoch, GuardId, MemberName, NodeName};
+use serde::Serialize;
+
+use crate::input::Input;
+use crate::{generate, states};
 
 /// One input: the target, a name for its file, and the bytes.
 pub type Seed = (&'static str, String, Vec<u8>);

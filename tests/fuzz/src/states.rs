@@ -2,17 +2,16 @@
 
 use std::sync::LazyLock;
 
-use crate::domain::alarm::{Alarm, AlarmCode};
-use crate::domain::apply::Position;
-use crate::domain::command::{Basis, Change, Command, Grant};
-use crate::domain::lineage::Lineage;
-use crate::domain::observation::{Sealed, Sequence};
-use crate::domain::state::{CloseReason, ClusterSpec, SynchronousMode, Tags};
-use crate::domain::sync::SyncConfig;
-use crate::domain::types::{
-    ClusterName, Epoch, GuardId, Lsn, MemberName, NodeName, SystemId, WallMillis,
-};
-use crate::domain::{ControlState, Reply, apply};
+use quorate_domain::alarm::{Alarm, AlarmCode};
+use quorate_domain::command::{Basis, Change, Command, Grant};
+use quorate_domain::lineage::Lineage;
+use quorate_domain::observation::{Sealed, Sequence};
+use quorate_domain::state::{CloseReason, ClusterSpec, SynchronousMode, Tags};
+use quorate_domain::sync::SyncConfig;
+use quorate_domain::{ControlState, Reply};
+use quorate_domain::{Position, apply};
+use quorate_types::{ClusterName, Epoch, GuardId, Lsn, MemberName, NodeName, SystemId, WallMillis};
+
 use crate::generate::MEMBERS;
 
 /// The wall-clock time at which they were reached.
@@ -165,7 +164,7 @@ fn running(members: usize, mode: SynchronousMode, open: bool) -> ControlState {
 
 /// The same with a history that is as long as it may be.
 fn full(mut state: ControlState) -> ControlState {
-    for number in 0..crate::domain::state::HISTORY_MAX as u64 {
+    for number in 0..quorate_domain::state::HISTORY_MAX as u64 {
         let alarms = vec![Alarm::about(AlarmCode::SpaceLow, number.to_string(), "full")];
         let upto = Sequence { run: 1, number: 0 };
         let change = Change::NoteHealth { member: member(1), alarms, notices: Vec::new(), upto };

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use super::super::address::SQL_PORT;
-use super::super::cluster::Cluster;
 use super::witnesses::{copy_directory, revert_directory};
+use crate::address::SQL_PORT;
+use crate::cluster::Cluster;
 
 /// Longer than a failover for blocked replication takes, unless its rate limit applies.
 const BLOCKED_FOR: Duration = Duration::from_secs(30);

@@ -2,9 +2,9 @@
 
 use std::path::PathBuf;
 
-use super::super::cluster::Cluster;
-use super::super::config::put;
-use super::super::node::Node;
+use crate::cluster::Cluster;
+use crate::config::put;
+use crate::node::Node;
 
 /// Adds the hook to every member of a cluster that has not been started yet.
 pub fn install_promotion_hook(cluster: &Cluster) {

@@ -4,18 +4,17 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use super::super::address::{API_PORT, SQL_PORT};
-use super::super::client::{self, Conn};
-use super::super::cluster::Cluster;
-use super::super::disk::{HangingDisk, Stutter};
-use super::super::line::LongLine;
-use super::super::net::PrivateNetwork;
-use super::super::node::Node;
-use super::super::operator;
-use super::super::process::Proc;
-use super::super::tree::Tree;
-use super::degraded;
-use super::{FailingPromotion, Fault, witnesses};
+use super::{FailingPromotion, Fault, degraded, witnesses};
+use crate::address::{API_PORT, SQL_PORT};
+use crate::client::{self, Conn};
+use crate::cluster::Cluster;
+use crate::disk::{HangingDisk, Stutter};
+use crate::line::LongLine;
+use crate::net::PrivateNetwork;
+use crate::node::Node;
+use crate::operator;
+use crate::process::Proc;
+use crate::tree::Tree;
 
 /// Longest wait for something that a cluster in trouble may not do.
 const TRY: Duration = Duration::from_secs(5);

@@ -9,10 +9,10 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use super::super::cluster::Cluster;
-use super::super::node::Node;
-use super::super::process::{self, Proc};
-use super::super::{SOON, postgres_program, until};
+use crate::cluster::Cluster;
+use crate::node::Node;
+use crate::process::{self, Proc};
+use crate::{SOON, postgres_program, until};
 
 /// Time for a wrong failover to happen before the primary returns.
 const WITHOUT_PRIMARY: Duration = Duration::from_secs(10);

@@ -3,7 +3,7 @@
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-use crate::support::{Cluster, HEAL, Hactl, Node, Options, SOON, until};
+use quorate_harness::{Cluster, HEAL, Hactl, Node, Options, SOON, until};
 
 /// `hactl` of root on a node, which asks nobody but the socket there.
 async fn on(cluster: &Cluster, node: &Node, arguments: &[&str]) -> Hactl {

@@ -1,6 +1,6 @@
 //! The address that moves with the primary.
 
-use crate::support::{Cluster, HEAL, Options, PrivateNetwork, put, until};
+use quorate_harness::{Cluster, HEAL, Options, PrivateNetwork, put, until};
 
 const ADDRESS: &str = "10.99.0.200";
 

@@ -6,10 +6,10 @@ mod old;
 use std::process::Command;
 use std::time::Instant;
 
+use quorate_harness::config::{CLUSTER, put};
+use quorate_harness::{Cluster, HEAL, Hactl, Mode, Node, Options, until};
 use serde_json::Value;
 
-use crate::support::config::{CLUSTER, put};
-use crate::support::{Cluster, HEAL, Hactl, Mode, Node, Options, until};
 use old::{Debian, Old, path, postgres};
 
 fn adopting(nodes: usize) -> Options {
@@ -40,8 +40,8 @@ async fn goods(cluster: &Cluster, node: &Node) -> String {
 /// One server of Debian's with rows and settings; the others are new and are copied from it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_single_server() {
-    if crate::support::given_bin_dir().is_some() {
-        quorate_skip::skip_version!(
+    if quorate_harness::given_bin_dir().is_some() {
+        quorate_testkit::skip_version!(
             "pg_createcluster supports only the PostgreSQL version that Debian installed"
         );
     }

@@ -9,7 +9,8 @@ mod tool;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use crate::support::{Cluster, HEAL, Mode, Options, until};
+use quorate_harness::{Cluster, HEAL, Mode, Options, until};
+
 use store::Store;
 
 /// A required hook that declines promotions for as long as a file is there.

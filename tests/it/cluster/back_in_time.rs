@@ -1,6 +1,6 @@
 //! A whole cluster goes back to an earlier moment where it is, and from there to what was given up by that.
 
-use crate::support::{Cluster, HEAL, Hactl, Options, until};
+use quorate_harness::{Cluster, HEAL, Hactl, Options, until};
 
 /// Takes the cluster back, from the node of this member.
 async fn restore(cluster: &Cluster, member: &str, aim: &[&str]) -> Hactl {

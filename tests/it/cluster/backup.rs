@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use crate::support::{Cluster, HEAL, Hactl, Mode, Options, restored, until};
+use quorate_harness::{Cluster, HEAL, Hactl, Mode, Options, restored, until};
 
 /// What a restored server is asked on trial.
 const QUERY: &str = "verify_query = \"SELECT count(*) > 0 FROM q_rows\"";

@@ -3,7 +3,7 @@
 use std::fs;
 use std::os::unix::fs::symlink;
 
-use crate::support::{Cluster, HEAL, Hactl, Options, put, restored, until};
+use quorate_harness::{Cluster, HEAL, Hactl, Options, put, restored, until};
 
 async fn on_node(cluster: &Cluster, arguments: &[&str]) -> Hactl {
     let file = cluster.nodes[0].config();

@@ -5,7 +5,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use crate::support::{Cluster, Mode, Options, SOON, until};
+use quorate_harness::{Cluster, Mode, Options, SOON, until};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_cluster_is_complete() {

@@ -5,14 +5,13 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use serde_json::Value;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-
-use crate::support::config::RO_PORT;
-use crate::support::{
+use quorate_harness::config::RO_PORT;
+use quorate_harness::{
     Cluster, Conn, Endpoint, HEAL, Hactl, Mode, Node, Options, Proc, application, put, restored,
     until,
 };
+use serde_json::Value;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 const HTTP_PORT: u16 = 8008;
 

@@ -7,10 +7,10 @@ use std::fmt::Write as _;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use crate::support::config::{AUTO_PORT, POOL_PORT, RW_PORT};
-use crate::support::nemesis::{self, Fault, Struck, Target};
-use crate::support::register::{self, Answer, Call, Register};
-use crate::support::{
+use quorate_harness::config::{AUTO_PORT, POOL_PORT, RW_PORT};
+use quorate_harness::nemesis::{self, Fault, Struck, Target};
+use quorate_harness::register::{self, Answer, Call, Register};
+use quorate_harness::{
     Cluster, Endpoint, HEAL, HangingDisk, Lists, Mode, Node, Options, PrivateNetwork, Status,
     Writer, restored,
 };
@@ -194,7 +194,7 @@ fn it_survives_and_heals() {
             dir.as_ref().and_then(|_| HangingDisk::mount(&image, &cluster.nodes[0].state_dir()));
         let disks = [disk, None, None];
         if dir.is_some() && !cluster.nodes.iter().all(|node| node.set_clock(0)) {
-            quorate_skip::skip_part!("clock faults need libfaketime");
+            quorate_testkit::skip_part!("clock faults need libfaketime");
         }
         cluster.nodes.iter().for_each(|node| node.install(released.clone()));
         cluster.bring_up(&options).await;

@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use quorate::client::{Client, Connection};
-use quorate::pb::v1;
-
-use crate::support::{CLUSTER, Cluster, HEAL, Hactl, Options, until};
+use quorate_client::{Client, Connection};
+use quorate_harness::{CLUSTER, Cluster, HEAL, Hactl, Options, until};
+use quorate_pb::v1;
 
 /// Runs `hactl config ... --yes` until it succeeds: a new leader first has to hear from the member.
 async fn change(cluster: &Cluster, arguments: &[&str]) -> Hactl {

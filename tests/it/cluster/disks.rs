@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Instant;
 
-use crate::support::{Cluster, HEAL, Mode, Node, Options, SOON, SmallDisk, until, until_seen};
+use quorate_harness::{Cluster, HEAL, Mode, Node, Options, SOON, SmallDisk, until, until_seen};
 
 /// The primary's disk fills up: it is replaced once, the others do not follow it into the same
 /// disaster, and it comes back by itself when there is room.
@@ -15,7 +15,7 @@ async fn the_primarys_disk_is_full() {
     // The member that comes first makes the data, and is the first primary.
     let node = &cluster.nodes[0];
     let Some(disk) = SmallDisk::mount(&node.state_dir(), 500) else {
-        quorate_skip::skip!("cannot mount a file system");
+        quorate_testkit::skip!("cannot mount a file system");
     };
     cluster.bring_up(&options).await;
     let since = Instant::now();
@@ -92,7 +92,7 @@ async fn the_disk_of_a_member_comes_late() {
     let node = &cluster.nodes[2];
     let (volume, place) = (cluster.dir().join("volume"), node.state_dir().join("disk"));
     let Some(mounted) = Covered::with(&volume, &place) else {
-        quorate_skip::skip!("cannot bind-mount a directory");
+        quorate_testkit::skip!("cannot bind-mount a directory");
     };
     cluster.bring_up(&options).await;
     let writer = cluster.writer(Mode::Fresh);

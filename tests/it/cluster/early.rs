@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use crate::support::{Cluster, Mode, Node, Options, PrivateNetwork};
+use quorate_harness::{Cluster, Mode, Node, Options, PrivateNetwork};
 
 /// A primary that is cut off from the other nodes, with clients that still reach it and write there.
 #[test]

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use crate::support::{
+use quorate_harness::{
     Cluster, Entry, HEAL, Mode, Options, Outcome, PrivateNetwork, SOON, Status, until,
 };
 

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::support::{Cluster, Entry, Mode, Options, Outcome, SOON, Verdict, until};
+use quorate_harness::{Cluster, Entry, Mode, Options, Outcome, SOON, Verdict, until};
 
 /// What is stopped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

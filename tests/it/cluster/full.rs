@@ -3,18 +3,17 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use quorate::clock::boot_now;
-use quorate::config::Config;
-use quorate::domain::state::{ClusterSpec, Tags};
-use quorate::domain::types::{ClusterName, MemberName};
-use quorate::net::DialOptions;
-use quorate::session::grpc::GrpcTransport;
-use quorate::session::wire::RegisterRequest;
-use quorate::session::{Client, Failure};
-
-use crate::support::{
+use quorate_agent_rpc::wire::RegisterRequest;
+use quorate_agent_rpc::{Client, Failure};
+use quorate_config::Config;
+use quorate_domain::state::{ClusterSpec, Tags};
+use quorate_harness::{
     Cluster, Conn, HEAL, Mode, Node, Options, SOON, SmallDisk, Status, until, until_seen,
 };
+use quorate_host::clock::boot_now;
+use quorate_net::DialOptions;
+use quorate_node::rpc::agent_client::GrpcTransport;
+use quorate_types::{ClusterName, MemberName};
 
 /// Of a data directory.
 const DATA_MIB: u32 = 400;
@@ -34,7 +33,7 @@ fn data_disks(nodes: &[Node]) -> Option<Vec<SmallDisk>> {
     let disks: Option<Vec<_>> =
         nodes.iter().map(|n| SmallDisk::mount(&n.state_dir().join("d"), DATA_MIB)).collect();
     if disks.is_none() {
-        quorate_skip::skip!("cannot mount a file system");
+        quorate_testkit::skip!("cannot mount a file system");
     }
     disks
 }
@@ -306,7 +305,7 @@ async fn the_disk_of_a_raft_store_is_full() {
     let cluster = Cluster::prepare("the_disk_of_a_raft_store_is_full", &options);
     let mount = |n: &Node| SmallDisk::mount(&n.state_dir().join("raft"), RAFT_MIB);
     let Some(disks) = cluster.nodes.iter().map(mount).collect::<Option<Vec<_>>>() else {
-        quorate_skip::skip!("cannot mount a file system");
+        quorate_testkit::skip!("cannot mount a file system");
     };
     cluster.bring_up(&options).await;
     let since = Instant::now();

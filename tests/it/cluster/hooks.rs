@@ -7,9 +7,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use quorate_harness::{CLUSTER, Cluster, HEAL, Node, Options, Proc, hactl_bin, until, until_seen};
 use serde_json::Value;
-
-use crate::support::{CLUSTER, Cluster, HEAL, Node, Options, Proc, hactl_bin, until, until_seen};
 
 /// The hooks of every member: one program that writes down what it is told.
 struct Hooks {
@@ -42,7 +41,7 @@ after_bootstrap*)
 esac
 "#,
             dir = hooks.dir.path().display(),
-            psql = crate::support::postgres_program("psql").display()
+            psql = quorate_harness::postgres_program("psql").display()
         );
         std::fs::write(hooks.program(), text).expect("the program");
         mode(&hooks.program(), 0o755);

@@ -8,11 +8,10 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use quorate_harness::{API_PORT, Cluster, HEAL, Loopback, Node, Options, hanode_bin, put, until};
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-
-use crate::support::{API_PORT, Cluster, HEAL, Loopback, Node, Options, hanode_bin, put, until};
 
 const PORT: u16 = 8008;
 

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::support::{
+use quorate_harness::{
     APP_USER, Cluster, Conn, HEAL, HangingDisk, Mode, Node, Options, SOON, until, until_seen,
 };
 
@@ -41,7 +41,7 @@ async fn freeze_disk(name: &str, data_alone: bool) {
     let node = &cluster.nodes[0];
     let at = if data_alone { node.state_dir().join("disk") } else { node.state_dir() };
     let Some(disk) = HangingDisk::mount(&cluster.dir().join("disk.image"), &at) else {
-        quorate_skip::skip!("cannot mount a file system");
+        quorate_testkit::skip!("cannot mount a file system");
     };
     if data_alone {
         let config = std::fs::read_to_string(node.config()).expect("a configuration");
@@ -141,7 +141,7 @@ async fn what_is_no_hang() {
 
 async fn take_all_connections(node: &Node) -> Vec<Conn> {
     let mut held = Vec::new();
-    let config = crate::support::application(&[node.sql()], false);
+    let config = quorate_harness::application(&[node.sql()], false);
     let begun = Instant::now();
     loop {
         match Conn::open(&config).await {
@@ -209,15 +209,15 @@ async fn a_busy_server_is_left_alone() {
     let node = cluster.primary().await;
     let pids: Vec<i32> = node.tree().processes().iter().map(|p| p.pid()).collect();
     let Some(limit) = Limit::put_on(&pids) else {
-        quorate_skip::skip!("cannot set a CPU quota (cgroup v1)");
+        quorate_testkit::skip!("cannot set a CPU quota (cgroup v1)");
     };
     let script = cluster.dir().join("busy.sql");
     let sql = "SELECT sum(sqrt(i)) FROM generate_series(1, 200000) i;\n";
     std::fs::write(&script, sql).expect("a script");
-    let mut pgbench = Command::new(crate::support::postgres_program("pgbench"));
+    let mut pgbench = Command::new(quorate_harness::postgres_program("pgbench"));
     pgbench.args(["-n", "-c", "30", "-T", "600", "-U", APP_USER, "-h", &node.host, "-f"]);
     pgbench.arg(&script).args(["-p", &node.sql().port.to_string(), "postgres"]);
-    pgbench.env("PGPASSWORD", crate::support::APP_PASSWORD);
+    pgbench.env("PGPASSWORD", quorate_harness::APP_PASSWORD);
     pgbench.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     let pgbench = Program(pgbench.spawn().expect("pgbench"));
     let begun = Instant::now();

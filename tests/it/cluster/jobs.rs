@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
+use quorate_harness::{Cluster, HEAL, Hactl, Mode, Options, until};
 use serde_json::Value;
-
-use crate::support::{Cluster, HEAL, Hactl, Mode, Options, until};
 
 /// The start of each member's PostgreSQL.
 async fn starts(cluster: &Cluster) -> BTreeMap<String, String> {

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::support::{Entry, Journal, Outcome};
+use quorate_harness::{Entry, Journal, Outcome};
 
 /// A journal of rows: when each was begun and ended, by which epoch of which server.
 fn journal(rows: &[(u64, u64, u64, &str)]) -> (Journal, Instant) {

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use crate::support::{Cluster, HEAL, Mode, Options, SOON, restart_timing, until_seen};
+use quorate_harness::{Cluster, HEAL, Mode, Options, SOON, restart_timing, until_seen};
 
 /// PostgreSQL itself: a crash of it ends the epoch, and the old primary comes back by itself.
 #[tokio::test(flavor = "multi_thread")]

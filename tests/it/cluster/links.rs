@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::support::{Cluster, HEAL, LongLine, Mode, Options, PrivateNetwork, until};
+use quorate_harness::{Cluster, HEAL, LongLine, Mode, Options, PrivateNetwork, until};
 
 /// Longer than the lease of these tests: a primary that cannot renew is gone by then.
 const LEASE_AND_MORE: Duration = Duration::from_secs(7);

@@ -5,9 +5,8 @@ use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
+use quorate_harness::{Cluster, Options, SOON, restart_timing, until, until_seen};
 use serde_json::Value;
-
-use crate::support::{Cluster, Options, SOON, restart_timing, until, until_seen};
 
 fn texts(lines: &Value) -> Vec<&str> {
     let lines = lines["lines"].as_array().expect("lines");

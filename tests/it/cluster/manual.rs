@@ -2,8 +2,8 @@
 
 use std::time::Instant;
 
-use crate::support::config::put;
-use crate::support::{Cluster, Hactl, Mode, Node, Options, SUPERUSER_PASSWORD, restart_timing};
+use quorate_harness::config::put;
+use quorate_harness::{Cluster, Hactl, Mode, Node, Options, SUPERUSER_PASSWORD, restart_timing};
 
 /// Runs a statement on the primary like somebody who has a shell on this node, and no password.
 async fn psql(cluster: &Cluster, node: &Node, sql: &str) -> Hactl {

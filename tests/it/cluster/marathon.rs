@@ -5,7 +5,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use crate::support::{Cluster, Mode, Node, Options, SOON, until};
+use quorate_harness::{Cluster, Mode, Node, Options, SOON, until};
 
 /// What a node uses.
 #[derive(Debug, Clone, Copy)]

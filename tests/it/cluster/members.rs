@@ -2,17 +2,16 @@
 
 use std::time::{Duration, Instant};
 
-use quorate::config::Config;
-use quorate::domain::state::{ClusterSpec, Tags};
-use quorate::domain::types::NodeName;
-use quorate::net::DialOptions;
-use quorate::session::Client;
-use quorate::session::grpc::GrpcTransport;
-use quorate::session::wire::RegisterRequest;
+use quorate_agent_rpc::Client;
+use quorate_agent_rpc::wire::RegisterRequest;
+use quorate_config::Config;
+use quorate_domain::state::{ClusterSpec, Tags};
+use quorate_harness::config::put;
+use quorate_harness::{Cluster, HEAL, Hactl, Mode, Node, Options, until};
+use quorate_net::DialOptions;
+use quorate_node::rpc::agent_client::GrpcTransport;
+use quorate_types::NodeName;
 use serde_json::Value;
-
-use crate::support::config::put;
-use crate::support::{Cluster, HEAL, Hactl, Mode, Node, Options, until};
 
 /// Kinds of events that the history has, in order.
 async fn kinds(cluster: &Cluster) -> Vec<String> {

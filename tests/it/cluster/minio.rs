@@ -1,10 +1,7 @@
 //! A cluster that backs up to a real S3 server, from the configuration file to a restore. `make test-s3` runs this.
 
-#[path = "../../../src/backup/tests/real/minio/server.rs"]
-mod server;
-
-use self::server::{KMS_KEY, Minio, SECRET};
-use crate::support::{Cluster, HEAL, Options, config, free_port, restored, until};
+use quorate_harness::{Cluster, HEAL, Options, config, free_port, restored, until};
+use quorate_servers::minio::{KMS_KEY, Minio, SECRET};
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs MinIO: make test-s3"]

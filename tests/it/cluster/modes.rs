@@ -3,9 +3,8 @@
 
 use std::time::{Duration, Instant};
 
+use quorate_harness::{Cluster, HEAL, Mode, Options, Status, until};
 use serde_json::Value;
-
-use crate::support::{Cluster, HEAL, Mode, Options, Status, until};
 
 fn with(lines: &[&str]) -> Options {
     let cluster = lines.iter().map(|l| (*l).to_owned()).collect();

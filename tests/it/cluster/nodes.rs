@@ -2,10 +2,9 @@
 
 use std::time::Instant;
 
+use quorate_harness::operator::{add, join, must_join, nodes, replace_controller};
+use quorate_harness::{Cluster, HEAL, Hactl, Mode, Options, SOON, until};
 use serde_json::Value;
-
-use crate::support::operator::{add, join, must_join, nodes, replace_controller};
-use crate::support::{Cluster, HEAL, Hactl, Mode, Options, SOON, until};
 
 fn voters(nodes: &[Value]) -> Vec<(u64, String)> {
     let votes = |n: &&Value| n["roles"].as_array().is_some_and(|r| r.iter().any(|r| r == "voter"));
@@ -42,8 +41,8 @@ async fn one_node_grows_to_three_and_back_to_one() {
     // The first node knows of itself only, and its file stays like that.
     let alone = Options { nodes: 1, ..options.clone() };
     let host = cluster.nodes[0].host.clone();
-    let text = crate::support::text(0, &[host], &Options { witnesses: 0, ..alone });
-    crate::support::put(&cluster.nodes[0].config(), &text, 0o644);
+    let text = quorate_harness::text(0, &[host], &Options { witnesses: 0, ..alone });
+    quorate_harness::put(&cluster.nodes[0].config(), &text, 0o644);
     for node in &cluster.nodes[1..] {
         std::fs::remove_file(node.config()).unwrap();
     }

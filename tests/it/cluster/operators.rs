@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use crate::support::{Cluster, HEAL, Mode, Options, until};
+use quorate_harness::{Cluster, HEAL, Mode, Options, until};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn things_are_changed_by_hand() {

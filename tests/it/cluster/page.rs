@@ -1,6 +1,6 @@
 //! The page over a real cluster: a browser clicks a switchover, and sees a failover as it happens.
 
-use crate::support::{Browser, Cluster, HEAL, Options};
+use quorate_harness::{Browser, Cluster, HEAL, Options};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_browser_switches_over_and_sees_a_failover_as_it_happens() {

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::support::{Cluster, Mode, Node, Options, PrivateNetwork};
+use quorate_harness::{Cluster, Mode, Node, Options, PrivateNetwork};
 
 /// How the primary is cut off.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -6,11 +6,10 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
-use quorate::postgres::os_user::OsUser;
-
-use crate::support::{
+use quorate_harness::{
     Cluster, Conn, HEAL, Node, Options, SUPERUSER_PASSWORD, postgres_program, superuser, until,
 };
+use quorate_postgres::os_user::OsUser;
 
 async fn connect(node: &Node, database: &str) -> Conn {
     Conn::open(superuser(node).dbname(database)).await.expect("a connection")

@@ -4,8 +4,8 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::support::nemesis::{FailingPromotion, install_promotion_hook};
-use crate::support::{Cluster, HEAL, Node, Options, postgres_program, put, until};
+use quorate_harness::nemesis::{FailingPromotion, install_promotion_hook};
+use quorate_harness::{Cluster, HEAL, Node, Options, postgres_program, put, until};
 
 /// Waits until the output of a command has all of these texts.
 async fn until_shown(cluster: &Cluster, command: &[&str], texts: &[&str]) {

@@ -5,7 +5,7 @@ use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 
-use crate::support::{Cluster, Node, Options, until_seen};
+use quorate_harness::{Cluster, Node, Options, until_seen};
 
 /// Runs the daemon of a node that must not start; returns what it said.
 async fn refused(node: &Node) -> String {
@@ -109,7 +109,7 @@ async fn a_member_is_not_two() {
         .replace(&format!("\"{}/main\"", third.name), &format!("\"{}/other\"", third.name));
     fs::write(third.config(), text).expect("written");
     third.start();
-    crate::support::until("the refusal is logged", crate::support::SOON, || async {
+    quorate_harness::until("the refusal is logged", quorate_harness::SOON, || async {
         let log = fs::read_to_string(third.log()).ok()?;
         log.contains("registration refused").then_some(())
     })

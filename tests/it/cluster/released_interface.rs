@@ -6,12 +6,11 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
+use quorate_harness::{Cluster, HEAL, Node, Options, SOON, restored, until};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-
-use crate::support::{Cluster, HEAL, Node, Options, SOON, restored, until};
 
 const EXPECTED: &str = include_str!("../../released/b3ad1af/interface.json");
 /// Environment variable that names a file to record the answers in, instead of comparing them.

@@ -3,9 +3,8 @@
 use std::path::PathBuf;
 use std::time::Instant;
 
+use quorate_harness::{Cluster, HEAL, Hactl, Mode, Node, Options, until};
 use serde_json::Value;
-
-use crate::support::{Cluster, HEAL, Hactl, Mode, Node, Options, until};
 
 /// Runs `hactl`, which has to succeed.
 async fn must(cluster: &Cluster, arguments: &[&str]) -> Hactl {

@@ -3,8 +3,9 @@
 use std::fs;
 use std::time::Instant;
 
+use quorate_harness::{Cluster, HEAL, Mode, Options, SOON, postgres_program, until, until_seen};
+
 use super::takeovers::at_line;
-use crate::support::{Cluster, HEAL, Mode, Options, SOON, postgres_program, until, until_seen};
 
 /// A restart of every daemon, one after the other, is no outage: the same PostgreSQL go on.
 #[tokio::test(flavor = "multi_thread")]

@@ -4,8 +4,9 @@ use std::fs;
 use std::io::Write;
 use std::time::Instant;
 
+use quorate_harness::{Cluster, HEAL, Mode, Node, Options, SOON, Status, until};
+
 use super::takeovers::at_line;
-use crate::support::{Cluster, HEAL, Mode, Node, Options, SOON, Status, until};
 
 /// A cluster whose members have these tags, as lines of their configurations, by node.
 async fn tagged(name: &str, options: &Options, tags: &[(usize, &str)]) -> Cluster {

@@ -3,13 +3,12 @@
 use std::path::PathBuf;
 use std::time::Instant;
 
-use quorate::config::Secret;
-use quorate::net::{DialOptions, Identity, Keys, Seed};
-use quorate::session::Transport as _;
-use quorate::session::grpc::GrpcTransport;
-use quorate::session::wire::{Method, TransportError};
-
-use crate::support::{Cluster, HEAL, Mode, Node, Options, SOON, put, until};
+use quorate_agent_rpc::Transport as _;
+use quorate_agent_rpc::wire::{Method, TransportError};
+use quorate_config::Secret;
+use quorate_harness::{Cluster, HEAL, Mode, Node, Options, SOON, put, until};
+use quorate_net::{DialOptions, Identity, Keys, Seed};
+use quorate_node::rpc::agent_client::GrpcTransport;
 
 fn file(cluster: &Cluster, node: &Node) -> PathBuf {
     cluster.dir().join(format!("{}.secret", node.name))

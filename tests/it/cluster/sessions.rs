@@ -2,13 +2,13 @@
 
 use std::time::Instant;
 
-use crate::support::{
+use quorate_harness::{
     APP_USER, Cluster, Conn, HEAL, Mode, Node, Options, SUPERUSER_PASSWORD, until,
 };
 
 /// The superuser of the agent, which nothing keeps out.
 async fn agent(node: &Node) -> Conn {
-    let mut config = crate::support::superuser(node);
+    let mut config = quorate_harness::superuser(node);
     config.user("quorate_agent").options("-c session_preload_libraries=");
     until("a session as the agent", HEAL, || async { Conn::open(&config).await.ok() }).await
 }

@@ -2,12 +2,23 @@
 
 use std::time::Instant;
 
+use quorate_harness::{Cluster, HEAL, Hactl, Mode, Options, until};
 use serde_json::Value;
 
-use crate::support::{Cluster, HEAL, Hactl, Mode, Options, until};
-
-impl Cluster {
+/// Shortcuts for changing and reading the cluster configuration.
+trait SpecCommands {
     /// Changes the specification, and expects it to be done.
+    async fn config(&self, arguments: &[&str]) -> Hactl;
+    async fn spec(&self) -> Value;
+    /// A setting as every member runs with it. One that restarts right then is asked again.
+    async fn running(&self, setting: &str) -> Vec<String>;
+    async fn until_running(&self, setting: &str, wanted: &str);
+    /// What keeps each member from the specification in force, once this holds of it.
+    async fn until_members(&self, what: &str, holds: impl Fn(&[Value]) -> bool) -> Vec<Value>;
+    async fn kinds(&self, kind: &str) -> Vec<Value>;
+}
+
+impl SpecCommands for Cluster {
     async fn config(&self, arguments: &[&str]) -> Hactl {
         let mut all = vec!["config"];
         all.extend(arguments);
@@ -21,7 +32,6 @@ impl Cluster {
         answer.json().unwrap_or_else(|| panic!("{answer:?}"))
     }
 
-    /// A setting as every member runs with it. One that restarts right then is asked again.
     async fn running(&self, setting: &str) -> Vec<String> {
         let mut values = Vec::new();
         for node in self.member_nodes() {
@@ -42,7 +52,6 @@ impl Cluster {
         .await;
     }
 
-    /// What keeps each member from the specification in force, once this holds of it.
     async fn until_members(&self, what: &str, holds: impl Fn(&[Value]) -> bool) -> Vec<Value> {
         until(what, HEAL, || async {
             let spec = self.spec().await;
@@ -173,7 +182,7 @@ async fn a_document_is_applied_for_the_revision_that_was_read() {
 
     eprintln!("-- an editor makes a change, and somebody else is faster");
     let editor = cluster.dir().join("editor.sh");
-    let hactl = crate::support::hactl_bin();
+    let hactl = quorate_harness::hactl_bin();
     let script = format!(
         "#!/bin/sh\n{hactl} -c main config set parameters.work_mem=6MB --yes || exit 1\n\
          sed -i 's/5MB/7MB/' \"$1\"\n"
@@ -328,7 +337,7 @@ async fn roles_databases_and_extensions_are_made() {
     let cluster = &cluster;
     let before = cluster.healed().await;
     let password = cluster.dir().join("app.password");
-    crate::support::put(&password, "a-password-of-a-test\n", 0o600);
+    quorate_harness::put(&password, "a-password-of-a-test\n", 0o600);
     let shown = cluster.config(&["show"]).await.stdout;
     let objects = format!(
         r#"
@@ -399,9 +408,9 @@ extensions = ["hstore", "pg_stat_statements"]
     cluster.healed().await;
     until("the extensions are there", HEAL, || async {
         let primary = cluster.primary().await;
-        let mut config = crate::support::superuser(primary);
+        let mut config = quorate_harness::superuser(primary);
         config.dbname("web");
-        let conn = crate::support::Conn::open(&config).await.ok()?;
+        let conn = quorate_harness::Conn::open(&config).await.ok()?;
         let sql = "SELECT count(*) FROM pg_extension WHERE extname IN \
                    ('hstore', 'pg_stat_statements')";
         (conn.must(sql).await == "2").then_some(())

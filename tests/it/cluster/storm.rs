@@ -4,9 +4,8 @@
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt as _, stream};
-
-use crate::support::nemesis::{self, Fault};
-use crate::support::{Cluster, Conn, Mode, Options, application, put, restored};
+use quorate_harness::nemesis::{self, Fault};
+use quorate_harness::{Cluster, Conn, Mode, Options, application, put, restored};
 
 const CONNECTIONS: usize = 2000;
 

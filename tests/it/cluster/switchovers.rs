@@ -3,7 +3,7 @@
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use crate::support::{Cluster, Conn, HEAL, Hactl, Mode, Options, superuser, until};
+use quorate_harness::{Cluster, Conn, HEAL, Hactl, Mode, Options, superuser, until};
 
 async fn switch(cluster: &Cluster, target: &str) -> Hactl {
     cluster.hactl(&["switchover", "--to", target, "--yes", "-o", "json"]).await
@@ -24,7 +24,7 @@ impl Load {
         );
         let pgbench = move |arguments: &[&str]| {
             let mut command =
-                tokio::process::Command::new(crate::support::postgres_program("pgbench"));
+                tokio::process::Command::new(quorate_harness::postgres_program("pgbench"));
             command.args(arguments).arg(&dsn).env("PGPASSWORD", "an-application-of-tests");
             command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
             command.kill_on_drop(true);
@@ -192,7 +192,7 @@ async fn it_is_refused_or_ends_with_one_primary() {
     eprintln!("-- the target's node is lost");
     let lost = cluster.standbys().await[0];
     lost.kill_everything().await;
-    until("its silence is noticed", crate::support::SOON, || async {
+    until("its silence is noticed", quorate_harness::SOON, || async {
         let status = cluster.leaders_status().await;
         let member = status.member(&lost.member)?;
         (member.reachability != "reporting").then_some(())

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::support::{Cluster, HEAL, Mode, Node, Options, SOON, until};
+use quorate_harness::{Cluster, HEAL, Mode, Node, Options, SOON, until};
 
 /// Waits, without losing a millisecond, until a daemon logs `words`, all in one line, and does
 /// `act` with its node. Returns the node's number; `None` where it did not come to that in time.

@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 use std::time::Instant;
 
-use quorate::domain::level::Level;
+use quorate_domain::level::Level;
+use quorate_harness::{Cluster, HEAL, Mode, Node, Options, restored, until, until_seen};
 
 use crate::released::is_first_release;
-use crate::support::{Cluster, HEAL, Mode, Node, Options, restored, until, until_seen};
 
 /// Names the directory with the programs of the released version: `scripts/upgrade-test.sh` builds
 /// them.

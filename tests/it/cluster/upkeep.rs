@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::Instant;
 
-use crate::support::{Cluster, HEAL, Mode, Options, SOON, until};
+use quorate_harness::{Cluster, HEAL, Mode, Options, SOON, until};
 
 /// Waits until the history has a notice of this kind whose text has `part`.
 async fn noticed(cluster: &Cluster, code: &str, part: &str) {

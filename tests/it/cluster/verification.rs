@@ -4,7 +4,7 @@
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-use crate::support::{Cluster, HEAL, Options, restored, until};
+use quorate_harness::{Cluster, HEAL, Options, restored, until};
 
 /// The objects of one kind in a repository, in the order of their names.
 fn objects(dir: &Path, kind: &str) -> Vec<PathBuf> {

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use crate::support::nemesis::witnesses::{copy_directory, damage_wal, postgres_on_copy};
-use crate::support::{Cluster, Conn, HEAL, Options, until};
+use quorate_harness::nemesis::witnesses::{copy_directory, damage_wal, postgres_on_copy};
+use quorate_harness::{Cluster, Conn, HEAL, Options, until};
 
 const MARKER: &str = "THE-FIRST-ROW";
 
@@ -65,7 +65,7 @@ async fn a_failover_waits_when_acknowledged_wal_is_unreadable() {
     .await;
     standby.must("SELECT pg_wal_replay_resume()").await;
     until("the standby has replayed it", HEAL, || async {
-        let standby = Conn::open(&crate::support::superuser(damaged)).await.ok()?;
+        let standby = Conn::open(&quorate_harness::superuser(damaged)).await.ok()?;
         let rows = standby.rows("SELECT 1 FROM t").await.ok()?;
         (rows.len() == 51).then_some(())
     })
@@ -78,7 +78,7 @@ async fn start_copy(data: &Path) -> Conn {
     postgres_on_copy(data).spawn().expect("postgres");
     let mut config = tokio_postgres::Config::new();
     config.host_path(data).port(5599).user("postgres").dbname("postgres");
-    config.password(crate::support::SUPERUSER_PASSWORD);
+    config.password(quorate_harness::SUPERUSER_PASSWORD);
     until("the copy accepts connections", HEAL, || async { Conn::open(&config).await.ok() }).await
 }
 

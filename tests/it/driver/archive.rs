@@ -1,7 +1,7 @@
 //! What a new primary hands to the operator's archive.
 
-use quorate::agent::driver::{Database, StartMode};
-use quorate::domain::types::Epoch;
+use quorate_agent::driver::{Database, StartMode};
+use quorate_types::Epoch;
 
 use super::harness::*;
 

@@ -4,9 +4,9 @@
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use quorate::agent::driver::{Database, Seen, StartMode, Tree};
-use quorate::domain::alarm::AlarmCode;
-use quorate::domain::types::Epoch;
+use quorate_agent::driver::{Database, Seen, StartMode, Tree};
+use quorate_domain::alarm::AlarmCode;
+use quorate_types::Epoch;
 
 use super::harness::*;
 

@@ -7,17 +7,17 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use quorate::agent::driver::{Database, Rewound, StartMode};
-use quorate::domain::desired::FollowDuty;
-use quorate::domain::lineage::Lineage;
-use quorate::domain::observation::Data;
-use quorate::domain::place::missing;
-use quorate::domain::record::DataMark;
-use quorate::domain::types::Epoch;
+use quorate_agent::driver::{Database, Rewound, StartMode};
+use quorate_domain::desired::FollowDuty;
+use quorate_domain::lineage::Lineage;
+use quorate_domain::observation::Data;
+use quorate_domain::place::missing;
+use quorate_domain::record::DataMark;
+use quorate_harness::SmallDisk;
+use quorate_types::Epoch;
 use tokio::net::{TcpListener, TcpStream};
 
 use super::harness::*;
-use crate::support::SmallDisk;
 
 /// Moves a directory of PostgreSQL's to another place, as an operator does, and leaves a link.
 fn move_behind_link(from: &Path, to: &Path) {
@@ -63,7 +63,7 @@ async fn a_copy_stays_on_the_disks_where_the_data_is() {
     let (Some(_data), Some(_wal)) =
         (SmallDisk::mount(&disk("disk"), 500), SmallDisk::mount(&disk("waldisk"), 300))
     else {
-        quorate_skip::skip!("cannot mount a file system");
+        quorate_testkit::skip!("cannot mount a file system");
     };
     let real = disk("disk").join("main");
     fs::create_dir_all(named.parent().unwrap()).unwrap();
@@ -119,7 +119,7 @@ async fn the_data_directory_is_a_mount_point() {
     let settings = site.settings("b");
     let mount = settings.layout.pgdata.clone();
     let Some(_disk) = SmallDisk::mount(&mount, 500) else {
-        quorate_skip::skip!("cannot mount a file system");
+        quorate_testkit::skip!("cannot mount a file system");
     };
     fs::create_dir(mount.join("lost+found")).unwrap();
     let b = Member::new(settings.clone()).await;
@@ -255,7 +255,7 @@ async fn a_rewind_outlives_its_source() {
         move_behind_link(&wal, &place.join("wal"));
         disk.fill_to(20 << 20);
     } else {
-        quorate_skip::skip_part!("cannot mount a file system");
+        quorate_testkit::skip_part!("cannot mount a file system");
     }
     assert_eq!(b.db.rewind(&duty, &spec).await.unwrap(), Rewound::Done);
     assert!(!fs::symlink_metadata(&wal).unwrap().is_symlink());

@@ -2,9 +2,9 @@
 
 use std::os::unix::fs::{FileExt, MetadataExt, chown};
 
-use quorate::agent::driver::{Database, Error, Position};
-use quorate::domain::types::{Epoch, Timeline};
-use quorate::postgres::wal::Segment;
+use quorate_agent::driver::{Database, Error, Position};
+use quorate_postgres::wal::Segment;
+use quorate_types::{Epoch, Timeline};
 
 use super::harness::*;
 

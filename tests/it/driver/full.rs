@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use quorate::agent::driver::{Database, Error, Survey};
-use quorate::domain::observation::Data;
-use quorate::domain::space::Level;
-use quorate::domain::types::Epoch;
+use quorate_agent::driver::{Database, Error, Survey};
+use quorate_domain::observation::Data;
+use quorate_harness::SmallDisk;
+use quorate_types::Epoch;
+use quorate_types::space::Level;
 
 use super::harness::*;
-use crate::support::SmallDisk;
 
 async fn level(member: &Member) -> Level {
     member.db.survey().await.unwrap().disks.level()
@@ -25,7 +25,7 @@ async fn a_full_disk_is_survived() {
     // Everything of the member is on it.
     let place = layout.pgdata.parent().unwrap().parent().unwrap().to_owned();
     let Some(disk) = SmallDisk::mount(&place, 300) else {
-        quorate_skip::skip!("cannot mount a file system");
+        quorate_testkit::skip!("cannot mount a file system");
     };
     let b = Member::new(settings).await;
     let Survey { disks, aside, .. } = b.db.survey().await.unwrap();

@@ -7,22 +7,21 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate::agent::database::{PgDatabase, Settings};
-use quorate::agent::driver::{Database, Error, Other, Position, Seen, StartMode, Tree, UpkeepDuty};
-use quorate::clock::boot_now;
-use quorate::config::{Config, Secret};
-use quorate::domain::desired::FollowDuty;
-use quorate::domain::lineage::Lineage;
-use quorate::domain::record::MemberRecord;
-use quorate::domain::state::ClusterSpec;
-use quorate::domain::sync::SyncConfig;
-use quorate::domain::types::{Epoch, GuardId, MemberName, SystemId};
-use quorate::postgres::access::Access;
-use quorate::postgres::connect::Target;
-use quorate::postgres::sql::Session;
+use quorate_agent::driver::{Database, Error, Other, Position, Seen, StartMode, Tree, UpkeepDuty};
+use quorate_config::{Config, Secret};
+use quorate_domain::desired::FollowDuty;
+use quorate_domain::lineage::Lineage;
+use quorate_domain::record::MemberRecord;
+use quorate_domain::state::ClusterSpec;
+use quorate_domain::sync::SyncConfig;
+use quorate_driver::{PgDatabase, Settings};
+use quorate_harness::free_port;
+use quorate_host::clock::boot_now;
+use quorate_postgres::access::Access;
+use quorate_postgres::connect::Target;
+use quorate_postgres::sql::Session;
+use quorate_types::{Epoch, GuardId, MemberName, SystemId};
 use tempfile::TempDir;
-
-use crate::support::free_port;
 
 /// Longest time that anything here may take. Nothing waits for as long unless it is broken.
 pub const LONG: Duration = Duration::from_secs(60);
@@ -153,8 +152,8 @@ impl Site {
         let secret = Secret::load(&config.secret_file).unwrap();
         let mut settings =
             Settings::from_config(&config, &config.members[0], &secret, &secret).unwrap();
-        settings.guard_program = crate::support::hanode_bin().into();
-        settings.bin_dir = crate::support::given_bin_dir();
+        settings.guard_program = quorate_harness::hanode_bin().into();
+        settings.bin_dir = quorate_harness::given_bin_dir();
         self.guard_dirs.lock().unwrap().push(settings.guard_dir.clone());
         settings
     }
@@ -170,7 +169,7 @@ impl Drop for Site {
         let kill = move || {
             let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
             for dir in dirs {
-                let killed = quorate::guard::prove_empty(&dir, true, Duration::from_secs(10));
+                let killed = quorate_guard::prove_empty(&dir, true, Duration::from_secs(10));
                 if let Err(e) = runtime.block_on(killed) {
                     eprintln!("{}: {e}", dir.display());
                 }
@@ -384,6 +383,6 @@ pub fn upkeep_duty_for(others: &[(&str, bool, u64)]) -> UpkeepDuty {
 }
 
 /// A switchover that goes on being asked for.
-pub fn still_asked() -> quorate::agent::driver::Asked {
+pub fn still_asked() -> quorate_agent::driver::Asked {
     std::sync::Arc::new(|| true)
 }

@@ -3,8 +3,8 @@
 use std::future::{Future, poll_fn};
 use std::task::Poll;
 
-use quorate::agent::driver::{Database, Error, UpkeepDuty};
-use quorate::domain::types::Epoch;
+use quorate_agent::driver::{Database, Error, UpkeepDuty};
+use quorate_types::Epoch;
 
 use super::harness::*;
 

@@ -1,9 +1,9 @@
 //! The life of two members: birth, copy, switchover, crash, rewind.
 
-use quorate::agent::driver::{Database, Emptiness, Rewound, RunRole, RunState, Seen};
-use quorate::domain::health::{Activity, Answer, Question};
-use quorate::domain::observation::{Data, Fencing};
-use quorate::domain::types::Epoch;
+use quorate_agent::driver::{Database, Emptiness, Rewound, RunRole, RunState, Seen};
+use quorate_domain::health::{Activity, Answer, Question};
+use quorate_domain::observation::{Data, Fencing};
+use quorate_types::Epoch;
 
 use super::harness::*;
 
@@ -72,7 +72,7 @@ async fn two_members_live_through_everything() {
     // Switchover: both end at the same position, so neither needs a rewind.
     a.db.hand_over(&b.name, &still_asked()).await.unwrap();
     a.prove().await;
-    assert!(a.db.arm(&guard, quorate::clock::boot_now()).await.is_err());
+    assert!(a.db.arm(&guard, quorate_host::clock::boot_now()).await.is_err());
     let guard_a = a.start_sealed(3).await;
     assert_ne!(guard, guard_a);
     let (at_a, at_b) = tokio::join!(a.seal(3), b.seal(3));
@@ -107,7 +107,7 @@ async fn two_members_live_through_everything() {
     b.db.stop().await.unwrap();
     b.prove().await;
     assert_eq!(b.db.rewind(&duty, &spec).await.unwrap(), Rewound::Done);
-    b.start(quorate::agent::driver::StartMode::Following(duty)).await;
+    b.start(quorate_agent::driver::StartMode::Following(duty)).await;
     b.streams(4).await;
     a.session().query("INSERT INTO public.t VALUES (4)").await.unwrap();
     eventually("the row of the new primary", || async {
@@ -125,7 +125,7 @@ async fn a_running_server_is_taken_over() {
     let role = RunRole::Primary { epoch: Epoch(2), promoted: None, writes_open: true };
     let run = RunState { guard: guard.clone(), role, ready: true };
     a.db.save_run(&run).await.unwrap();
-    let at = quorate::clock::boot_now().plus(std::time::Duration::from_secs(900));
+    let at = quorate_host::clock::boot_now().plus(std::time::Duration::from_secs(900));
     a.db.arm(&guard, at).await.unwrap();
     let started = a.session().primary_status().await.unwrap().postmaster_start_us;
     let settings = a.settings.clone();
@@ -145,7 +145,7 @@ async fn a_running_server_is_taken_over() {
     // What has ended is not taken over, and nothing is left of it.
     let mut tree = a.db.tree();
     a.db.kill().await.unwrap();
-    tree.wait_for(|t| matches!(t, quorate::agent::driver::Tree::Ending { .. })).await.unwrap();
+    tree.wait_for(|t| matches!(t, quorate_agent::driver::Tree::Ending { .. })).await.unwrap();
     drop(a);
     let a = Member::new(settings).await;
     assert_eq!(a.db.reattach().await.unwrap(), Err(Emptiness::Proven));
@@ -161,7 +161,7 @@ async fn a_primary_that_was_killed_during_a_backup_comes_back() {
     let site = Site::new();
     let (a, guard, lineage) = first_primary(&site).await;
     if a.major() > 14 {
-        quorate_skip::skip_version!("PostgreSQL {} has no such backups", a.major());
+        quorate_testkit::skip_version!("PostgreSQL {} has no such backups", a.major());
     }
     let role = RunRole::Primary { epoch: Epoch(2), promoted: Some(lineage), writes_open: true };
     a.db.save_run(&RunState { guard, role, ready: true }).await.unwrap();

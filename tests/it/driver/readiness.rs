@@ -2,9 +2,9 @@
 
 use std::os::unix::fs::PermissionsExt;
 
-use quorate::agent::driver::Database;
-use quorate::domain::fixture_test::Bench;
-use quorate::domain::readiness::{Check, Verdict};
+use quorate_agent::driver::Database;
+use quorate_domain::fixture::Bench;
+use quorate_domain::readiness::{Check, Verdict};
 
 use super::harness::*;
 

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate::agent::driver::{Database, Error, Rewound, Seen, StartMode};
-use quorate::config::Secret;
-use quorate::domain::desired::{FollowDuty, Upstream};
-use quorate::domain::record::DataMark;
-use quorate::domain::types::{Epoch, Lsn};
-use quorate::postgres::credentials::{Credentials, Login, Password};
+use quorate_agent::driver::{Database, Error, Rewound, Seen, StartMode};
+use quorate_config::Secret;
+use quorate_domain::desired::{FollowDuty, Upstream};
+use quorate_domain::record::DataMark;
+use quorate_postgres::credentials::{Credentials, Login, Password};
+use quorate_types::{Epoch, Lsn};
 
 use super::harness::*;
 

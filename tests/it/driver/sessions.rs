@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use quorate::agent::driver::{Database, Tree, UpkeepDuty};
-use quorate::domain::health::{Answer, Question};
-use quorate::domain::types::{Epoch, GuardId};
-use quorate::postgres::access::Access;
-use quorate::postgres::connect::{self, Target};
-use quorate::postgres::sql::Session;
-use quorate::postgres::{feedback, remote};
+use quorate_agent::driver::{Database, Tree, UpkeepDuty};
+use quorate_domain::health::{Answer, Question};
+use quorate_postgres::access::Access;
+use quorate_postgres::connect::{self, Target};
+use quorate_postgres::sql::Session;
+use quorate_postgres::{feedback, remote};
+use quorate_types::{Epoch, GuardId};
 
 use super::harness::*;
 
@@ -18,7 +18,7 @@ struct Pair {
     other: Member,
     guard: GuardId,
     epoch: u64,
-    duty: quorate::domain::desired::FollowDuty,
+    duty: quorate_domain::desired::FollowDuty,
 }
 
 impl Pair {
@@ -197,7 +197,7 @@ async fn a_trigger_on_logins_keeps_nobody_out() {
     let site = Site::new();
     let mut pair = Pair::new(&site).await;
     if pair.lead.major() < 17 {
-        quorate_skip::skip_version!("login triggers need PostgreSQL 17");
+        quorate_testkit::skip_version!("login triggers need PostgreSQL 17");
     }
     pair.look_after().await;
     let sql = "CREATE TABLE public.logins (who text); \

@@ -2,11 +2,11 @@
 
 use std::os::unix::fs::{PermissionsExt, symlink};
 
-use quorate::agent::driver::{Database, StartMode, Upkeep, UpkeepDuty};
-use quorate::domain::alarm::AlarmCode;
-use quorate::domain::types::Epoch;
-use quorate::postgres::binaries::Binaries;
-use quorate::postgres::os_user::OsUser;
+use quorate_agent::driver::{Database, StartMode, Upkeep, UpkeepDuty};
+use quorate_domain::alarm::AlarmCode;
+use quorate_postgres::binaries::Binaries;
+use quorate_postgres::os_user::OsUser;
+use quorate_types::Epoch;
 
 use super::harness::*;
 
@@ -76,10 +76,10 @@ async fn what_cannot_be_tried_is_not_used() {
     let site = Site::new();
     let dir = tempfile::tempdir().unwrap();
     std::fs::set_permissions(dir.path(), PermissionsExt::from_mode(0o755)).unwrap();
-    let (given, user) = (crate::support::given_bin_dir(), OsUser::resolve(None).unwrap());
+    let (given, user) = (quorate_harness::given_bin_dir(), OsUser::resolve(None).unwrap());
     let found = Binaries::find(given.as_deref(), None, &user).await.unwrap();
     if found.major() < 15 {
-        quorate_skip::skip_version!("trial starts need PostgreSQL 15");
+        quorate_testkit::skip_version!("trial starts need PostgreSQL 15");
     }
     let (bin, mark) = (dir.path().join("bin"), dir.path().join("trouble"));
     std::fs::create_dir(&bin).unwrap();

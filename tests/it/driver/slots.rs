@@ -1,7 +1,7 @@
 //! Room for slots, of which PostgreSQL has a fixed number.
 
-use quorate::agent::driver::Database;
-use quorate::domain::types::Epoch;
+use quorate_agent::driver::Database;
+use quorate_types::Epoch;
 
 use super::harness::*;
 

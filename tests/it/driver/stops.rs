@@ -1,6 +1,6 @@
 //! Getting ready for an ordered stop.
 
-use quorate::agent::driver::Database;
+use quorate_agent::driver::Database;
 
 use super::harness::*;
 use super::trouble::{Frozen, process};

@@ -4,12 +4,12 @@
 use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
 
-use quorate::agent::database::PgDatabase;
-use quorate::agent::driver::{Database, Emptiness, Error, Seen, StartMode, Tree, UpkeepDuty};
-use quorate::domain::alarm::AlarmCode;
-use quorate::domain::observation::Data;
-use quorate::domain::record::MemberRecord;
-use quorate::domain::types::{Epoch, SystemId};
+use quorate_agent::driver::{Database, Emptiness, Error, Seen, StartMode, Tree, UpkeepDuty};
+use quorate_domain::alarm::AlarmCode;
+use quorate_domain::observation::Data;
+use quorate_domain::record::MemberRecord;
+use quorate_driver::PgDatabase;
+use quorate_types::{Epoch, SystemId};
 
 use super::harness::*;
 
@@ -45,7 +45,7 @@ async fn places_that_postgresql_does_not_get_to_are_named() {
         let Err(Error::Machine(why)) = made else { panic!("it was accepted") };
         assert!(why.contains("chmod o+x"), "{why}");
     } else {
-        quorate_skip::skip_part!("running PostgreSQL as another user needs root");
+        quorate_testkit::skip_part!("running PostgreSQL as another user needs root");
     }
     std::fs::set_permissions(&data_dir, std::fs::Permissions::from_mode(0o755)).unwrap();
     let a = Member::new(settings).await;
@@ -102,7 +102,7 @@ async fn a_frozen_standby_does_not_hold_a_switchover_up() {
     }
 
     // It was called off while it prepared: nothing is stopped.
-    let off: quorate::agent::driver::Asked = std::sync::Arc::new(|| false);
+    let off: quorate_agent::driver::Asked = std::sync::Arc::new(|| false);
     let error = a.db.hand_over(&b.name, &off).await.unwrap_err();
     assert!(matches!(&error, Error::NotReady(_)), "{error}");
     a.session().query("INSERT INTO public.t VALUES (1)").await.unwrap();

@@ -5,14 +5,14 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use quorate::agent::driver::{Database, Seen, StartMode, Upkeep, UpkeepDuty};
-use quorate::domain::alarm::{AlarmCode, NoticeCode};
-use quorate::domain::desired::FollowDuty;
-use quorate::domain::sync::SyncConfig;
-use quorate::domain::types::Epoch;
-use quorate::postgres::feedback;
-use quorate::postgres::sql::Session;
-use quorate::postgres::status::{Slot, Walsender};
+use quorate_agent::driver::{Database, Seen, StartMode, Upkeep, UpkeepDuty};
+use quorate_domain::alarm::{AlarmCode, NoticeCode};
+use quorate_domain::desired::FollowDuty;
+use quorate_domain::sync::SyncConfig;
+use quorate_postgres::feedback;
+use quorate_postgres::sql::Session;
+use quorate_postgres::status::{Slot, Walsender};
+use quorate_types::Epoch;
 
 use super::harness::*;
 
@@ -304,8 +304,8 @@ async fn what_is_changed_by_hand_is_put_right() {
     let settings = b.settings.clone();
     let attached = b.db.reattach().await.unwrap().expect("it runs");
     let address = a.address();
-    let role = quorate::agent::driver::RunRole::Following { epoch: Epoch(2), address };
-    let run = quorate::agent::driver::RunState { guard: attached.guard, role, ready: true };
+    let role = quorate_agent::driver::RunRole::Following { epoch: Epoch(2), address };
+    let run = quorate_agent::driver::RunState { guard: attached.guard, role, ready: true };
     b.db.save_run(&run).await.unwrap();
     drop(b);
     let b = Member::new(settings).await;
@@ -369,7 +369,7 @@ async fn promises_that_do_not_hold_are_told() {
 
     // Where no commit waits for anybody, nobody weakens one; and one member alone loses nothing.
     let mut alone = upkeep_duty(&[]);
-    alone.spec.synchronous = quorate::domain::state::SynchronousMode::Async;
+    alone.spec.synchronous = quorate_domain::state::SynchronousMode::Async;
     let upkeep = look(&a, &alone).await;
     let codes: Vec<_> = upkeep.alarms.iter().map(|a| a.code).collect();
     // What ALTER SYSTEM has set is told whoever else there is.
@@ -385,7 +385,7 @@ impl Stranger {
         let login = &primary.settings.keyring.logins.now().replication.clone();
         let (port, user) = (primary.settings.port, login.user());
         let conninfo = format!("host=127.0.0.1 port={port} user={user} application_name={name}");
-        let child = Command::new(crate::support::postgres_program("pg_receivewal"))
+        let child = Command::new(quorate_harness::postgres_program("pg_receivewal"))
             .args(["--synchronous", "--no-loop", "-d", &conninfo, "-D"])
             .arg(dir)
             .env("PGPASSWORD", login.password().reveal())

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use quorate::clock::boot_now;
-use quorate::guard::{Error, Refusal, TreeState};
+use quorate_guard::{Error, Refusal, TreeState};
+use quorate_host::clock::boot_now;
 
 use super::harness::{Running, SOON, Scene, is_alive, send, stop, tree_is, until};
 
@@ -111,7 +111,7 @@ async fn an_ended_tree_disarms_so_that_its_exit_status_stays() {
     })
     .await;
     let tree = client.status().await.expect("the guard lives").tree;
-    assert_eq!(tree, TreeState::Empty(Some(quorate::guard::Exit::Code(3))));
+    assert_eq!(tree, TreeState::Empty(Some(quorate_guard::Exit::Code(3))));
 }
 
 /// Prints how long the kernel takes from the guard's death to the empty namespace.

@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quorate::guard::{Credentials, GuardClient, RECORD_FILE, StartSpec, TreeState};
+use quorate_guard::{Credentials, GuardClient, RECORD_FILE, StartSpec, TreeState};
 use tempfile::TempDir;
 
 /// Longest wait for anything that must happen.
@@ -116,7 +116,7 @@ impl Scene {
     }
 
     pub async fn spawn(&self) -> GuardClient {
-        self.spawn_by(Path::new(crate::support::hanode_bin())).await
+        self.spawn_by(Path::new(quorate_harness::hanode_bin())).await
     }
 
     pub async fn spawn_by(&self, binary: &Path) -> GuardClient {
@@ -133,7 +133,7 @@ impl Scene {
     /// A script that stands in for `hanode` and runs it with `prefix` before it.
     pub fn wrapper(&self, prefix: &str) -> PathBuf {
         let path = self.dir().join("wrapper");
-        let hanode = crate::support::hanode_bin();
+        let hanode = quorate_harness::hanode_bin();
         fs::write(&path, format!("#!/bin/sh\n{} \"$@\"\n", prefix.replace("HANODE", hanode)))
             .expect("write");
         fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).expect("chmod");

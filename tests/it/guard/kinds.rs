@@ -5,10 +5,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quorate::clock::boot_now;
-use quorate::guard::{
+use quorate_guard::{
     Error, Exit, FencingKind, GuardClient, Proof, Refusal, StartSpec, TreeState, prove_empty,
 };
+use quorate_host::clock::boot_now;
 
 use super::harness::{
     Running, SOON, Scene, is_alive, left_of, pids, process, send, stop, tree_is, until,
@@ -186,7 +186,7 @@ fn in_cgroup(scene: &Scene, group: &Group) -> StartSpec {
 #[tokio::test]
 async fn a_cgroup_is_killed_when_the_guard_dies() {
     let Some(group) = Group::new("death") else {
-        quorate_skip::skip!("no usable cgroup v2");
+        quorate_testkit::skip!("no usable cgroup v2");
     };
     for by_deadline in [false, true] {
         let scene = Scene::new();
@@ -209,7 +209,7 @@ async fn a_cgroup_is_killed_when_the_guard_dies() {
 #[tokio::test]
 async fn a_cgroup_is_killed_with_its_postmaster_its_watcher_or_on_request() {
     let Some(group) = Group::new("end") else {
-        quorate_skip::skip!("no usable cgroup v2");
+        quorate_testkit::skip!("no usable cgroup v2");
     };
     for end in ["postmaster", "watcher", "request"] {
         let scene = Scene::new();
@@ -238,7 +238,7 @@ async fn a_cgroup_is_killed_with_its_postmaster_its_watcher_or_on_request() {
 #[tokio::test]
 async fn a_cgroup_with_somebody_elses_processes_is_refused() {
     let Some(group) = Group::new("busy") else {
-        quorate_skip::skip!("no usable cgroup v2");
+        quorate_testkit::skip!("no usable cgroup v2");
     };
     let mut sleep = std::process::Command::new("sleep").arg("1000").spawn().expect("sleep");
     fs::write(group.0.join("cgroup.procs"), sleep.id().to_string()).expect("enter");

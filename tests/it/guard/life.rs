@@ -3,7 +3,7 @@
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 
 use nix::sys::socket::{self, AddressFamily, MsgFlags, SockFlag, SockType, UnixAddr};
-use quorate::guard::{
+use quorate_guard::{
     Error, Exit, FencingKind, GuardClient, Refusal, SOCKET_FILE, Stage, TreeState,
 };
 
@@ -155,7 +155,7 @@ async fn the_postmaster_has_what_the_specification_names_and_nothing_else() {
 async fn a_restarted_agent_finds_the_tree_and_the_newest_client_counts() {
     let scene = Scene::new();
     let tree = Running::new(&scene).await;
-    let deadline = quorate::clock::boot_now().plus(std::time::Duration::from_secs(100));
+    let deadline = quorate_host::clock::boot_now().plus(std::time::Duration::from_secs(100));
     tree.client.arm(deadline).await.expect("arm");
     let second = scene.attach().await.expect("a guard");
     assert_eq!(second.guard_id(), tree.client.guard_id());
@@ -200,7 +200,7 @@ async fn signals_of_a_service_manager_are_ignored() {
 async fn one_guard_lives_in_a_run_directory() {
     let scene = Scene::new();
     let client = scene.spawn().await;
-    let hanode = std::path::Path::new(crate::support::hanode_bin());
+    let hanode = std::path::Path::new(quorate_harness::hanode_bin());
     let second = GuardClient::spawn(hanode, &scene.run_dir(), SOON).await;
     assert!(matches!(second, Err(Error::AnotherGuard { .. })), "{:?}", second.err());
     client.status().await.expect("the first is undisturbed");

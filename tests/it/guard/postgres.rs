@@ -5,10 +5,9 @@ use std::path::Path;
 use std::process::{Command, Output};
 use std::time::Duration;
 
-use quorate::clock::boot_now;
-use quorate::guard::{Credentials, Exit, StartSpec, TreeState};
-
-use crate::support::postgres_program;
+use quorate_guard::{Credentials, Exit, StartSpec, TreeState};
+use quorate_harness::postgres_program;
+use quorate_host::clock::boot_now;
 
 use super::harness::{Running, Scene, is_alive, members, process, send, stop, tree_is, until};
 
@@ -114,7 +113,7 @@ async fn busy_backends_die_with_the_guard() {
             session.wait().expect("a session whose server is gone ends");
         }
         // The data directory is as good as after any crash, the stale postmaster.pid is harmless.
-        quorate::guard::prove_empty(&server.scene.run_dir(), false, super::harness::SOON)
+        quorate_guard::prove_empty(&server.scene.run_dir(), false, super::harness::SOON)
             .await
             .expect("proof");
     }

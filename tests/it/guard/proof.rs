@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate::guard::{Proof, ProofError, RECORD_FILE, prove_empty};
+use quorate_guard::{Proof, ProofError, RECORD_FILE, prove_empty};
 
 use super::harness::{Running, SOON, Scene, is_alive, process, send};
 

@@ -3,18 +3,17 @@
 
 use std::time::{Duration, Instant};
 
-use quorate::agent::steps::promote;
-use quorate::domain::types::{Epoch, Lsn, Timeline, WallMillis};
-use quorate::postgres::basebackup;
-use quorate::postgres::conf::Role;
-use quorate::postgres::controldata::{self, ClusterState};
-use quorate::postgres::layout::Layout;
-use quorate::postgres::rewind::{self, Outcome};
-use quorate::postgres::start::{self, Signal};
-use quorate::postgres::{history, initdb, wal};
+use quorate_agent::steps::promote;
+use quorate_harness::free_port;
+use quorate_postgres::conf::Role;
+use quorate_postgres::controldata::{self, ClusterState};
+use quorate_postgres::layout::Layout;
+use quorate_postgres::rewind::{self, Outcome};
+use quorate_postgres::start::{self, Signal};
+use quorate_postgres::{basebackup, history, initdb, wal};
+use quorate_types::{Epoch, Lsn, Timeline, WallMillis};
 
 use super::server::{LONG, Member, SEGMENT, Site};
-use crate::support::free_port;
 
 async fn current_lsn(member: &mut Member) -> Lsn {
     member.session.emit_local().await.unwrap()

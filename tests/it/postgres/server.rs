@@ -7,26 +7,25 @@ use std::path::Path;
 use std::process::{Child, Command};
 use std::time::Duration;
 
-use quorate::agent::database::server::Server;
-use quorate::agent::steps::promote;
-use quorate::agent::steps::seal::settle;
-use quorate::domain::types::{ClusterName, Epoch, Lsn, MemberName, SystemId, Timeline, WallMillis};
-use quorate::postgres::access::Access;
-use quorate::postgres::basebackup::{self, Source};
-use quorate::postgres::binaries::Binaries;
-use quorate::postgres::conf::{Role, Settings, Synchronous};
-use quorate::postgres::connect::Target;
-use quorate::postgres::credentials::{Credentials, Login, Password};
-use quorate::postgres::hba::Rules;
-use quorate::postgres::layout::Layout;
-use quorate::postgres::os_user::OsUser;
-use quorate::postgres::shown::StandbyStatus;
-use quorate::postgres::sql::Session;
-use quorate::postgres::start::{self, ServerIs, Signal};
-use quorate::postgres::{files, history, initdb, manual_edits, wal};
-use quorate::runtime::BootRuntime;
-
-use crate::support::free_port;
+use quorate_agent::steps::promote;
+use quorate_agent::steps::seal::settle;
+use quorate_driver::server::Server;
+use quorate_harness::free_port;
+use quorate_host::runtime::BootRuntime;
+use quorate_postgres::access::Access;
+use quorate_postgres::basebackup::{self, Source};
+use quorate_postgres::binaries::Binaries;
+use quorate_postgres::conf::{Role, Settings, Synchronous};
+use quorate_postgres::connect::Target;
+use quorate_postgres::credentials::{Credentials, Login, Password};
+use quorate_postgres::hba::Rules;
+use quorate_postgres::layout::Layout;
+use quorate_postgres::os_user::OsUser;
+use quorate_postgres::sql::Session;
+use quorate_postgres::start::{self, ServerIs, Signal};
+use quorate_postgres::{files, history, initdb, manual_edits, wal};
+use quorate_types::shown::StandbyStatus;
+use quorate_types::{ClusterName, Epoch, Lsn, MemberName, SystemId, Timeline, WallMillis};
 
 /// Longest time that anything here may take. Nothing waits for as long unless it is broken.
 pub const LONG: Duration = Duration::from_secs(60);
@@ -64,7 +63,7 @@ pub struct Site {
 impl Site {
     pub async fn new() -> Self {
         let user = OsUser::resolve(None).unwrap();
-        let given = crate::support::given_bin_dir();
+        let given = quorate_harness::given_bin_dir();
         let binaries = Binaries::find(given.as_deref(), None, &user).await.unwrap();
         let root = tempfile::tempdir().unwrap();
         files::ensure_dir(root.path(), 0o755, &user).unwrap();

@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use quorate::agent::steps::barrier::{self, Confirmer, confirm_flush, refresh_walsenders};
-use quorate::domain::types::{Epoch, Lsn};
-use quorate::postgres::conf::Role;
-use quorate::postgres::connect::{Connection, Error, Target};
-use quorate::postgres::os_user::Command;
-use quorate::postgres::sql::Session;
-use quorate::postgres::{files, replay};
-use quorate::runtime::BootRuntime;
+use quorate_agent::steps::barrier::{self, Confirmer, confirm_flush, refresh_walsenders};
+use quorate_host::runtime::BootRuntime;
+use quorate_postgres::conf::Role;
+use quorate_postgres::connect::{Connection, Error, Target};
+use quorate_postgres::os_user::Command;
+use quorate_postgres::sql::Session;
+use quorate_postgres::{files, replay};
+use quorate_types::{Epoch, Lsn};
 
 use super::server::{LONG, Member, Site, eventually};
 

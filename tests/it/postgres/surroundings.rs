@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::time::Duration;
 
-use quorate::domain::types::{Epoch, SystemId};
-use quorate::postgres::conf::Role;
-use quorate::postgres::connect::{Connection, Error};
-use quorate::postgres::controldata::{self, DataDirectory};
-use quorate::postgres::probe::{self, Outcome};
-use quorate::postgres::{dry_start, start};
+use quorate_postgres::conf::Role;
+use quorate_postgres::connect::{Connection, Error};
+use quorate_postgres::controldata::{self, DataDirectory};
+use quorate_postgres::probe::{self, Outcome};
+use quorate_postgres::{dry_start, start};
+use quorate_types::{Epoch, SystemId};
 
 use super::server::{LONG, Member, Site};
 
@@ -55,7 +55,7 @@ async fn settings_arrive_as_they_were_meant() {
         super::server::eventually(&format!("the value {value:?}"), || {
             let target = a.session.target().clone();
             async move {
-                let mut session = quorate::postgres::sql::Session::new(target, LONG);
+                let mut session = quorate_postgres::sql::Session::new(target, LONG);
                 let found = session.setting("quorate_test.value").await.unwrap();
                 (found.as_deref() == Some(value)).then_some(())
             }

@@ -42,7 +42,7 @@ async fn an_operator_administers_proxies_on_nodes_and_hosts() {
         "{}\n[proxy]\nlisten = \"{}\"\n[[proxy.cluster]]\nname = \"{}\"\nrw_port = {}\n",
         access,
         host.host,
-        crate::support::CLUSTER,
+        quorate_harness::CLUSTER,
         host.port
     );
     let file = cluster.dir().join("proxy.toml");
@@ -123,7 +123,7 @@ async fn an_operator_administers_proxies_on_nodes_and_hosts() {
     eprintln!("-- the leader exports metrics per user and database");
     let series = format!(
         "quorate_proxy_pool_transactions_total{{cluster=\"{}\",proxy=\"{}\",user=\"{APP_USER}\",database=\"postgres\"}} ",
-        crate::support::CLUSTER,
+        quorate_harness::CLUSTER,
         node.name
     );
     let counted = || async {

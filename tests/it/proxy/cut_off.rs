@@ -1,14 +1,14 @@
 //! The proxy on a primary that is cut off from the other nodes, but not from its clients.
 
 use futures_util::future::join_all;
+use quorate_harness::{
+    Cluster, Conn, HEAL, Node, Options, PrivateNetwork, SOON, application, until,
+};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::{AUTO, POOL, RW, enter, port};
-use crate::support::{
-    Cluster, Conn, HEAL, Node, Options, PrivateNetwork, SOON, application, until,
-};
 
 /// The status code of `GET /primary`; `None` while the daemon does not listen.
 async fn primary_check(node: &Node) -> Option<String> {

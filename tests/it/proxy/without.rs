@@ -4,8 +4,9 @@ use std::path::Path;
 use std::process::Output;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
+use quorate_harness::{PrivateNetwork, free_port, hactl_bin};
+
 use super::*;
-use crate::support::{PrivateNetwork, free_port, hactl_bin};
 
 /// The address that moves with the primary.
 const ADDRESS: &str = "10.99.0.200";

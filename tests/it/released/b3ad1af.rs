@@ -1,11 +1,11 @@
 //! Options, metrics and files that release b3ad1af added.
 
-use quorate::config::{Config, ProxyHost};
-use quorate::domain::backup::Note;
+use quorate_config::{Config, ProxyHost};
+use quorate_domain::backup::Note;
+use quorate_harness::put;
 use quorate_http::metrics::TABLE;
 
 use super::{again, dir, json, missing, read};
-use crate::support::put;
 
 #[test]
 fn every_option_is_accepted() {
@@ -53,6 +53,6 @@ fn the_previous_secret_is_still_known() {
     put(&place.path().join("secret"), used, 0o600);
     put(&place.path().join("hanode.toml"), &read("b3ad1af/backup-tool.toml"), 0o644);
     let config = Config::load(&place.path().join("hanode.toml")).unwrap();
-    let known = quorate::node::known_secrets(&config).unwrap();
+    let known = quorate_config::known_secrets(&config).unwrap();
     assert_eq!(known.iter().map(|secret| secret.expose()).collect::<Vec<_>>(), [used, former]);
 }

@@ -3,9 +3,10 @@
 use std::path::Path;
 use std::process::Command;
 
+use quorate_harness::{put, restored};
+
 use super::repository::{CHECKSUM, has_fixture_major};
 use super::{dir, read};
-use crate::support::{put, restored};
 
 const FULL: &str = "20261226T114122Z-1250";
 const INCREMENTAL: &str = "20261226T114123Z-811b";
@@ -18,7 +19,7 @@ fn shell(root: &Path, script: &str) {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_export_restores_across_timelines_and_backups_expire_by_hand() {
     if !has_fixture_major() {
-        quorate_skip::skip_version!("the released repository is of another major version");
+        quorate_testkit::skip_version!("the released repository is of another major version");
     }
     let place = restored::place();
     let root = place.path();
@@ -64,7 +65,7 @@ async fn an_export_restores_across_timelines_and_backups_expire_by_hand() {
     );
     let data = path("data");
     let postgres = |program: &str| {
-        format!("runuser -u postgres -- {}", crate::support::postgres_program(program).display())
+        format!("runuser -u postgres -- {}", quorate_harness::postgres_program(program).display())
     };
     let (pg_ctl, ready) = (postgres("pg_ctl"), postgres("pg_isready"));
     shell(

@@ -3,17 +3,17 @@
 use std::path::Path;
 use std::process::Command;
 
-use quorate::domain::types::Timeline;
-use quorate::postgres::access::Access;
-use quorate::postgres::connect::Target;
-use quorate::postgres::credentials::{Login, Password};
-use quorate::postgres::os_user::OsUser;
 use quorate_backup::Sites;
 use quorate_backup::keep::{Member, Place, RepositoryWatch};
 use quorate_backup::log::{Shipper, Source};
+use quorate_harness::{Hactl, postgres_program, put, restored};
+use quorate_postgres::access::Access;
+use quorate_postgres::connect::Target;
+use quorate_postgres::credentials::{Login, Password};
+use quorate_postgres::os_user::OsUser;
+use quorate_types::Timeline;
 
 use super::{dir, read};
-use crate::support::{Hactl, postgres_program, put, restored};
 
 const MAJOR: u32 = 15;
 const SYSTEM: &str = "7723576437890007075";
@@ -86,7 +86,7 @@ async fn change_and_archive(member: &Member, place: &Place, id: u32) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_released_repository_restores_and_takes_new_wal_and_a_new_key() {
     if !has_fixture_major() {
-        quorate_skip::skip_version!("the released repository is of PostgreSQL {MAJOR}");
+        quorate_testkit::skip_version!("the released repository is of PostgreSQL {MAJOR}");
     }
     let place = restored::place();
     let root = place.path();

@@ -4,15 +4,15 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate::clock::BootClock;
-use quorate::config::read_learned;
-use quorate::domain::Reply;
-use quorate::domain::generation::Generation;
-use quorate::raft::kv::KvEngine;
-use quorate::raft::kv_rocks::KvRocks;
-use quorate::raft::{Method, Options, Peer, Transport, TransportError, offline};
-use quorate::rescue::file::Saved;
-use quorate::rescue::receipt::Receipt;
+use quorate_config::read_learned;
+use quorate_domain::Reply;
+use quorate_domain::generation::Generation;
+use quorate_host::clock::BootClock;
+use quorate_raft::kv::KvEngine;
+use quorate_raft::{Method, Options, Peer, Transport, TransportError, offline};
+use quorate_store::kv_rocks::KvRocks;
+use quorate_store::rescue::file::Saved;
+use quorate_store::rescue::receipt::Receipt;
 use tempfile::TempDir;
 
 use super::{dir, json, missing};
@@ -68,7 +68,7 @@ fn start_controller_from(archive: &str) {
     run(async {
         let options = Options::new(1, found.nodes.clone(), &found.control_plane);
         let clock = Arc::new(BootClock);
-        let opened = quorate::raft::open::<Rt, _>(options, engine, Nobody, clock).await;
+        let opened = quorate_raft::open::<Rt, _>(options, engine, Nobody, clock).await;
         let node = opened.unwrap_or_else(|e| panic!("{e}")).start().await.unwrap();
         until("it leads", || node.role().get().established).await;
         assert!(node.metrics().term > found.vote_term, "it votes once a term");

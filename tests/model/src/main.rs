@@ -11,8 +11,6 @@
 
 #![forbid(unsafe_code)]
 
-use quorate_domain as domain;
-
 mod data;
 mod lease;
 mod report;

@@ -19,7 +19,8 @@
 //! 10. After a `RESET`, queries read an empty `application_name` until the transaction or the pipeline ends. The
 //!     reported parameter is still compared.
 
-use crate::protocol::backend;
+use quorate_pgwire::protocol::backend;
+
 use crate::reply::Reply;
 
 /// The parameter that programs change with `ALTER ROLE ... SET`. No query result depends on it.

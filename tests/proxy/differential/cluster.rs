@@ -10,12 +10,12 @@ use quorate_proxy::{
     ClusterSettings, Consistency, Encryption, PoolSettings, PrimaryReads, Proxy, Routes,
     ServerEncryption, Settings, Standby, Trust,
 };
+use quorate_servers::proxied_postgres::{PASSWORD, Postgres, USER, free_port};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::watch;
 
 use crate::connection::Connection;
 use crate::monitor::Monitor;
-use crate::server::{PASSWORD, Postgres, USER, free_port};
 use crate::step::Login;
 use crate::{timeout, wait_until};
 

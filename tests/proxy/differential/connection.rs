@@ -6,8 +6,8 @@ use std::net::{SocketAddr, TcpStream};
 
 use bytes::Buf as _;
 use postgres_protocol::authentication::sasl::{ChannelBinding, SCRAM_SHA_256, ScramSha256};
+use quorate_pgwire::protocol::{backend, frontend};
 
-use crate::protocol::{backend, frontend};
 use crate::reply::Reply;
 use crate::request::{Request, c_string, frame};
 use crate::step::{Login, Wait};

@@ -5,13 +5,14 @@
 
 use std::collections::VecDeque;
 
+use quorate_servers::proxied_postgres::{PASSWORD, USER};
+
 use crate::actions::{Chooser, query};
 use crate::allowed::ROLE_DEFAULT;
 use crate::cluster::{GUEST, POOL_SIZE, create_guest};
 use crate::random::Random;
 use crate::reply::Reply;
 use crate::request::Request;
-use crate::server::{PASSWORD, USER};
 use crate::session::Session;
 use crate::statements::{Feature, OPTIONAL_FEATURES};
 use crate::step::{Action, Login, Step, Usage};

@@ -15,16 +15,11 @@ mod cluster;
 mod connection;
 mod generator;
 mod monitor;
-#[path = "../../protocol.rs"]
-mod protocol;
 mod random;
 mod reply;
 mod report;
 mod request;
 mod runner;
-#[allow(dead_code, reason = "the tests in real/ use the rest")]
-#[path = "../real/server.rs"]
-mod server;
 mod session;
 mod statements;
 mod step;

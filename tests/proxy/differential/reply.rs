@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use bytes::Buf as _;
-
-use crate::protocol::backend;
+use quorate_pgwire::protocol::backend;
 
 /// OIDs from here on are assigned when an object is created.
 const FIRST_NORMAL_OID: u32 = 16384;

@@ -1,6 +1,6 @@
 //! The frontend messages that programs consist of.
 
-use crate::protocol::frontend;
+use quorate_pgwire::protocol::frontend;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Object {

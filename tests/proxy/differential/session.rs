@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::protocol::backend;
+use quorate_pgwire::protocol::backend;
+
 use crate::reply::Reply;
 use crate::request::Request;
 use crate::step::Action;

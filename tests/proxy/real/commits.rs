@@ -39,7 +39,12 @@ impl Stalled {
 
     async fn with(credentials: Credentials, change: impl FnOnce(&mut Settings)) -> Stalled {
         let primary = Postgres::primary();
-        server::psql(primary.port, "", "CREATE TABLE t (k int PRIMARY KEY)").expect("a table");
+        quorate_servers::proxied_postgres::psql(
+            primary.port,
+            "",
+            "CREATE TABLE t (k int PRIMARY KEY)",
+        )
+        .expect("a table");
         let way = Way::with(|settings| {
             settings.wait = 10 * SOON;
             let source = (credentials == Credentials::Known).then(|| primary.source());

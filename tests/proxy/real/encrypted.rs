@@ -7,6 +7,7 @@ use std::time::Duration;
 use quorate_proxy::{
     Authority, Certificate, Cluster, Encryption, Network, ServerEncryption, Settings,
 };
+use quorate_servers::proxied_postgres::{Postgres, psql, psql_command};
 use rcgen::{CertificateParams, KeyPair};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -15,7 +16,6 @@ use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 use tokio_rustls::{TlsConnector, rustls};
 
-use crate::server::{Postgres, psql, psql_command};
 use crate::{
     PORT, SOON, Way, ask, cancel, code, enter, follows, free, led_by, raw, refused, start, until,
 };

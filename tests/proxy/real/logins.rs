@@ -7,12 +7,12 @@ use std::time::Duration;
 use postgres_protocol::authentication::md5_hash;
 use postgres_protocol::authentication::sasl::{ChannelBinding, ScramSha256};
 use quorate_proxy::{Cluster, Encryption, Network, Settings};
+use quorate_servers::proxied_postgres::{PASSWORD, Postgres, USER};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 use tokio_postgres::Client;
 
 use crate::encrypted::{ASKS, Own};
-use crate::server::{PASSWORD, Postgres, USER};
 use crate::{PORT, SOON, Way, ask, config, enter, free, led_by, raw, until};
 
 trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}

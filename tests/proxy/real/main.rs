@@ -16,7 +16,6 @@ mod pool_leaving;
 mod pool_limits;
 mod pool_logins;
 mod reads;
-mod server;
 mod sessions;
 mod trouble;
 
@@ -28,7 +27,7 @@ use quorate_proxy::{
     Authority, Certificate, Cluster, ClusterSettings, Consistency, Encryption, PoolSettings,
     PrimaryReads, Proxy, Routes, Server, ServerEncryption, Settings, Standby, Trust,
 };
-use server::{PASSWORD, Postgres, USER};
+use quorate_servers::proxied_postgres::{PASSWORD, Postgres, USER};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
@@ -48,7 +47,7 @@ struct Way {
 }
 
 fn free() -> SocketAddr {
-    ([127, 0, 0, 1], server::free_port()).into()
+    ([127, 0, 0, 1], quorate_servers::proxied_postgres::free_port()).into()
 }
 
 impl Way {

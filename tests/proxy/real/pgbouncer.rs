@@ -45,7 +45,7 @@ fn start(dir: &Path, port: SocketAddr, to: SocketAddr) -> PgBouncer {
     std::fs::write(&file, text).expect("a file");
     let path = ["/usr/sbin/pgbouncer", "/usr/bin/pgbouncer"].map(Path::new);
     let path = path.into_iter().find(|path| path.exists()).expect("PgBouncer: make setup");
-    let mut command = match server::user() {
+    let mut command = match quorate_servers::proxied_postgres::user() {
         // It does not run as root.
         Some(user) => {
             let mut command = Command::new("setpriv");

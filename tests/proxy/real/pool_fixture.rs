@@ -16,7 +16,7 @@ impl Pooled {
     /// The pool has one connection, unless `change` says otherwise. The user owns what `schema` creates.
     pub(super) async fn start(schema: &str, change: impl FnOnce(&mut Settings)) -> Pooled {
         let primary = Postgres::primary();
-        server::psql(primary.port, "", schema).expect("a schema");
+        quorate_servers::proxied_postgres::psql(primary.port, "", schema).expect("a schema");
         let (way, port) = pool::shares(&primary, |settings| {
             settings.pool_size = 1;
             change(settings);

@@ -1,7 +1,7 @@
 //! Session state stays with its client, however it was created.
 
-use super::pool_fixture::{Pooled, answer};
 use super::*;
+use crate::pool_fixture::{Pooled, answer};
 
 /// An INSERT into `run` executes its value, so the statement's text does not show what it does.
 const HIDDEN: &str = "CREATE TABLE run (command bytea); CREATE SEQUENCE s; \

@@ -1,8 +1,8 @@
 //! A client may disconnect in any protocol state.
 
-use super::pool_fixture::{Pooled, answer};
-use super::sessions::{BIND, Bare, EXECUTE, SYNC};
 use super::*;
+use crate::pool_fixture::{Pooled, answer};
+use crate::sessions::{BIND, Bare, EXECUTE, SYNC};
 
 const UPDATE: (u8, &[u8]) = (b'Q', b"BEGIN; UPDATE t SET n = 1\0");
 const FLUSH: (u8, &[u8]) = (b'H', b"");

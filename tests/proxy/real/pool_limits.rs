@@ -2,8 +2,8 @@
 
 use quorate_proxy::PoolOverride;
 
-use super::pool_fixture::{Pooled, answer};
 use super::*;
+use crate::pool_fixture::{Pooled, answer};
 
 async fn enter_database(port: SocketAddr, database: &str) -> Client {
     let (client, connection) =

@@ -1,7 +1,7 @@
 //! A login to a pool is judged as PostgreSQL would judge it now, and established sessions do not depend on it.
 
-use super::pool_fixture::{Pooled, answer};
 use super::*;
+use crate::pool_fixture::{Pooled, answer};
 
 /// What a new client gets for a query: its answer, or the SQLSTATE with which it is refused.
 async fn on_login(port: SocketAddr, sql: &str) -> String {

@@ -11,7 +11,7 @@ async fn spread(consistency: Consistency) -> (Postgres, Postgres, Way, SocketAdd
                   CREATE VIEW puts AS SELECT put() AS n; CREATE VIEW next AS SELECT nextval('s') AS n; \
                   CREATE VIEW locks AS SELECT n FROM t FOR UPDATE; \
                   CREATE VIEW place AS SELECT current_setting('port') AS port";
-    server::psql(a.port, "", tables).expect("tables");
+    quorate_servers::proxied_postgres::psql(a.port, "", tables).expect("tables");
     let (b, auto) = (a.standby(), free());
     let way = Way::with(|settings| {
         let cluster = &mut settings.clusters[0];
@@ -43,7 +43,12 @@ async fn a_user_reads_by_any_port_what_it_has_written_by_another() {
                 Some(writer) => writer.batch_execute(&insert).await.expect("a row"),
                 // Another driver, whose sessions begin with other settings.
                 None => {
-                    _ = server::psql(auto.port(), "options=-cwork_mem=1MB", &insert).expect("a row")
+                    _ = quorate_servers::proxied_postgres::psql(
+                        auto.port(),
+                        "options=-cwork_mem=1MB",
+                        &insert,
+                    )
+                    .expect("a row")
                 }
             }
             for _ in 0..20 {
@@ -136,7 +141,7 @@ async fn every_statement_works_and_has_its_effect_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_only_the_primary_knows_is_answered_by_the_primary() {
-    use super::pool_fixture::answer;
+    use crate::pool_fixture::answer;
     let (a, b, _way, auto) = spread(Consistency::Session).await;
     let holder = enter(SocketAddr::from(([127, 0, 0, 1], a.port))).await;
     let views = "SELECT pg_advisory_lock(9), nextval('s'); \

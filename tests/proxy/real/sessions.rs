@@ -3,8 +3,8 @@
 use tokio::sync::mpsc;
 use tokio_postgres::AsyncMessage;
 
-use super::pool::shares;
 use super::*;
+use crate::pool::shares;
 
 fn message(tag: u8, body: &[u8]) -> Vec<u8> {
     [&[tag][..], &(body.len() as u32 + 4).to_be_bytes(), body].concat()
@@ -137,7 +137,7 @@ async fn what_may_have_been_committed_is_never_said_to_be_lost() {
                   'BEGIN PERFORM pg_sleep(600); RETURN NULL; END'; \
                   CREATE CONSTRAINT TRIGGER slow AFTER INSERT ON t INITIALLY DEFERRED \
                   FOR EACH ROW EXECUTE FUNCTION slow()";
-    server::psql(a.port, "", tables).expect("a commit that takes long");
+    quorate_servers::proxied_postgres::psql(a.port, "", tables).expect("a commit that takes long");
     let commit = (b'P', &b"\0COMMIT\0\0\0"[..]);
     let anew = (b'Q', &b"ROLLBACK; INSERT INTO t VALUES (2)\0"[..]);
     let mut clients = Vec::new();
@@ -233,7 +233,8 @@ async fn the_port_for_reads_writes_at_no_primary() {
 #[tokio::test(flavor = "multi_thread")]
 async fn large_parameters_are_not_kept() {
     let a = Postgres::primary();
-    server::psql(a.port, "", "CREATE TABLE t (s text)").expect("a table");
+    quorate_servers::proxied_postgres::psql(a.port, "", "CREATE TABLE t (s text)")
+        .expect("a table");
     let (b, auto) = (a.standby(), free());
     let (way, pool) = shares(&a, |settings| settings.clusters[0].auto = Some(auto));
     way.tell(Cluster { standbys: vec![follows(b.server())], ..led_by(1, &a.server()) });

@@ -39,29 +39,30 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use quorate_agent::Member;
+use quorate_agent::driver::{
+    Asked, Attached, CopySpace, Database, Emptiness, Error, Examined, Position, Progress, Rewound,
+    RunState, Seen, StartMode, Started, Survey, Tree, Unready, Upkeep, UpkeepDuty,
+};
+use quorate_agent::steps::following::Following;
+use quorate_agent::steps::{Readying, Walsenders, source};
+use quorate_domain::alarm::NoticeCode;
+use quorate_domain::desired::{FollowDuty, Upstream};
+use quorate_domain::health::{Activity, Answer, Question, Vitals};
+use quorate_domain::lineage::Lineage;
+use quorate_domain::observation::Data;
+use quorate_domain::record::MemberRecord;
+use quorate_domain::state::ClusterSpec;
+use quorate_domain::sync::SyncConfig;
+use quorate_host::watch;
+use quorate_types::{BootTime, Epoch, GuardId, Lsn, MemberName, SystemId};
 use quorate_world::exec;
 use quorate_world::pg::{Settings, Tail};
 use quorate_world::schedule::{self, Node, Topology};
 
-use crate::agent::Member;
-use crate::agent::driver::{
-    Asked, Attached, CopySpace, Database, Emptiness, Error, Examined, Position, Progress, Rewound,
-    RunState, Seen, StartMode, Started, Survey, Tree, Unready, Upkeep, UpkeepDuty,
-};
-use crate::agent::steps::following::Following;
-use crate::agent::steps::{Readying, Walsenders, source};
-use crate::domain::alarm::NoticeCode;
-use crate::domain::desired::{FollowDuty, Upstream};
-use crate::domain::health::{Activity, Answer, Question, Vitals};
-use crate::domain::lineage::Lineage;
-use crate::domain::observation::Data;
-use crate::domain::record::MemberRecord;
-use crate::domain::state::ClusterSpec;
-use crate::domain::sync::SyncConfig;
-use crate::domain::types::{BootTime, Epoch, GuardId, Lsn, MemberName, SystemId};
+use crate::Rt;
 use crate::node::Place;
 use crate::world::Observer;
-use crate::{Rt, watch};
 
 pub use machine::Machine;
 
@@ -88,7 +89,7 @@ struct Memory {
     settled: Option<Settings>,
     installed: Option<Settings>,
     known_primary: bool,
-    slots: crate::agent::steps::slots::Watch,
+    slots: quorate_agent::steps::slots::Watch,
     notices: Vec<(NoticeCode, String)>,
 }
 

@@ -16,13 +16,13 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use quorate_raft::AsyncRuntime as _;
+use quorate_raft::kv::{Batch, Done, Error, KvEngine, Pair, Space, Visit, Write};
+use quorate_raft::kv_mem::{last_pair, pairs};
 use quorate_world::exec::Stream;
 use tokio::sync::Notify;
 
 use crate::Rt;
-use crate::consensus::AsyncRuntime as _;
-use crate::consensus::kv::{Batch, Done, Error, KvEngine, Pair, Space, Visit, Write};
-use crate::consensus::kv_mem::{last_pair, pairs};
 
 /// Bound of one group of writes, as in production.
 const GROUP_JOBS_MAX: usize = 256;

@@ -17,26 +17,6 @@
 //!   log        what production code logs
 //! ```
 
-pub use quorate_domain::view;
-pub use quorate_world::{clock, domain, watch};
-
-// Production code, of which only part is used here.
-#[allow(dead_code)]
-#[path = "../../../src/agent/mod.rs"]
-pub mod agent;
-#[allow(dead_code)]
-#[path = "../../../src/raft/mod.rs"]
-pub mod consensus;
-#[allow(dead_code)]
-#[path = "../../../src/controller/mod.rs"]
-pub mod controller;
-#[allow(dead_code)]
-#[path = "../../../src/runtime.rs"]
-pub mod runtime;
-#[allow(dead_code)]
-#[path = "../../../src/session/mod.rs"]
-pub mod session;
-
 pub mod database;
 pub mod disk;
 pub mod faults;
@@ -44,7 +24,6 @@ pub mod log;
 pub mod mutants;
 pub mod node;
 pub mod operator;
-pub mod postgres;
 pub mod raft;
 pub mod run;
 pub mod transport;

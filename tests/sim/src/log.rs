@@ -14,12 +14,8 @@ use tracing::subscriber::Interest;
 use tracing::{Event, Level, Metadata, Subscriber};
 
 /// Where production code is in this crate.
-const PRODUCTION: [&str; 4] = [
-    "quorate_sim::agent",
-    "quorate_sim::controller",
-    "quorate_sim::consensus",
-    "quorate_sim::session",
-];
+const PRODUCTION: [&str; 4] =
+    ["quorate_agent::", "quorate_controller::", "quorate_raft::", "quorate_agent_rpc::"];
 /// Its composition, and what stands in for the rest.
 const STAND_INS: [&str; 2] = ["quorate_sim::node", "quorate_sim::database"];
 
@@ -90,7 +86,7 @@ impl Subscriber for Log {
         let mut line = Line::default();
         event.record(&mut line);
         let target = event.metadata().target();
-        let place = target.strip_prefix("quorate_sim::").unwrap_or(target);
+        let place = target.trim_start_matches("quorate_sim::").trim_start_matches("quorate_");
         let level = match *event.metadata().level() {
             Level::ERROR => "ERROR ",
             Level::WARN => "WARN ",

@@ -170,7 +170,7 @@ impl Which {
     fn plan(&self) -> Result<Plan, String> {
         if let Some(name) = &self.without {
             let case = hunt::case(name).ok_or_else(|| format!("there is no mutant {name}"))?;
-            quorate_sim::domain::mutant::leave_out(Some(case.mutant));
+            quorate_domain::mutant::leave_out(Some(case.mutant));
         }
         match (&self.plan, self.seed) {
             (Some(path), _) => kept(path),

@@ -4,7 +4,7 @@
 //! find it, and the story in which it does harm: which faults, in which order, and why. Checkers judge
 //! what clients and an observer of all machines see; none of them looks at the place of the bug.
 
-use crate::domain::mutant::Mutant;
+use quorate_domain::mutant::Mutant;
 
 /// Who is expected to notice. Any other checker of them will do as well.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -16,14 +16,15 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use quorate_agent::Member;
+use quorate_host::watch;
+use quorate_types::{NodeName, Tags};
 use quorate_world::exec::{self, MachineClock, MachineId, ScopeId};
-use quorate_world::net;
-use quorate_world::schedule;
+use quorate_world::{net, schedule};
 
-use crate::agent::Member;
+use crate::Rt;
 use crate::database::Databases;
 use crate::disk::Disk;
-use crate::domain::types::{NodeName, Tags};
 use crate::node::alarms::NodeAlarms;
 use crate::node::controller::Controller;
 use crate::node::daemon::{Daemon, Failed, Signal};
@@ -31,7 +32,6 @@ use crate::node::front::{Fronts, Part};
 use crate::raft::{self, Agreement, AsyncRuntime as _, Peer};
 use crate::transport::{self, Wire};
 use crate::world::Observer;
-use crate::{Rt, watch};
 
 /// After how long the service manager starts a daemon that has ended (`RestartSec` of the unit).
 const RESTART_AFTER: Duration = Duration::from_secs(1);

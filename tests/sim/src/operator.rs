@@ -8,21 +8,22 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_controller::Consensus as _;
+use quorate_domain::command::Change;
+use quorate_domain::invariants::spec_problem;
+use quorate_domain::membership::MembershipChange;
+use quorate_domain::nodes::{NodeChange, NodesAct, NodesCommand};
+use quorate_domain::state::ClusterState;
+use quorate_domain::view::ClusterView;
+use quorate_domain::{Command, ControlState, Reply, plan};
+use quorate_host::clock::Clock as _;
+use quorate_types::{BootTime, ClusterName, MemberName, NodeName, WallMillis};
 use quorate_world::schedule::Setting;
 
 use crate::SimClock;
-use crate::clock::Clock as _;
-use crate::domain::command::Change;
-use crate::domain::invariants::spec_problem;
-use crate::domain::membership::MembershipChange;
-use crate::domain::nodes::{NodeChange, NodesAct, NodesCommand};
-use crate::domain::plan;
-use crate::domain::state::ClusterState;
-use crate::domain::types::{BootTime, ClusterName, MemberName, NodeName, WallMillis};
-use crate::domain::{Command, ControlState, Reply};
-use crate::node::{self, front::Part};
+use crate::node;
+use crate::node::front::Part;
 use crate::raft::{Metrics, ProposeError};
-use crate::view::ClusterView;
 
 /// Longest wait for a barrier, as in the API.
 const BARRIER_MAX: Duration = Duration::from_secs(2);

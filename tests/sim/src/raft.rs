@@ -15,21 +15,21 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use crate::consensus::*;
 pub use agreement::Agreement;
+pub use quorate_raft::*;
 pub use seat::Seat;
 
-use crate::consensus;
-use crate::domain::generation::Generation;
-use crate::domain::level::{Level, Raise};
-use crate::domain::nodes::{Group, NodesCommand, Step};
-use crate::domain::{Command, Reply};
-use crate::watch;
+use quorate_controller::Consensus;
+use quorate_domain::generation::Generation;
+use quorate_domain::level::{Level, Raise};
+use quorate_domain::nodes::{Group, NodesCommand, Step};
+use quorate_domain::{Command, Reply};
+use quorate_host::watch;
 
 /// A controller that takes part.
 pub enum Handle<RT: AsyncRuntime> {
     /// By the product's own Raft.
-    Raft(consensus::Handle<RT>),
+    Raft(quorate_raft::Handle<RT>),
     /// By the agreement of a fast run.
     Fast(Seat),
 }
@@ -47,63 +47,57 @@ impl<RT: AsyncRuntime> Clone for Handle<RT> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Anchor {
     /// Of Raft.
-    Raft(consensus::Anchor),
+    Raft(quorate_raft::Anchor),
     /// The term of a fast run's leader.
     Fast(u64),
 }
 
-impl Anchor {
-    /// The term of the leadership.
-    pub fn term(self) -> u64 {
-        match self {
-            Self::Raft(anchor) => anchor.term(),
-            Self::Fast(term) => term,
+impl<RT: AsyncRuntime> Consensus for Handle<RT> {
+    type Runtime = RT;
+    type Anchor = Anchor;
+
+    fn term(anchor: Anchor) -> u64 {
+        match anchor {
+            Anchor::Raft(anchor) => anchor.term(),
+            Anchor::Fast(term) => term,
         }
     }
-}
 
-// The documentation of all these is that of `src/raft/handle.rs`.
-#[allow(missing_docs, clippy::missing_errors_doc)]
-impl<RT: AsyncRuntime> Handle<RT> {
-    pub fn node_id(&self) -> u64 {
+    fn node_id(&self) -> u64 {
         match self {
             Self::Raft(raft) => raft.node_id(),
             Self::Fast(seat) => seat.options().node_id,
         }
     }
 
-    pub fn generation(&self) -> Generation {
+    fn generation(&self) -> Generation {
         match self {
             Self::Raft(raft) => raft.generation(),
             Self::Fast(_) => Generation::FIRST,
         }
     }
 
-    pub fn hear(&self, generation: Generation) {
+    fn hear(&self, generation: Generation) {
         if let Self::Raft(raft) = self {
             raft.hear(generation);
         }
     }
 
-    pub fn superseded(&self) -> Option<FatalReason> {
+    fn superseded(&self) -> Option<FatalReason> {
         match self {
             Self::Raft(raft) => raft.superseded(),
             Self::Fast(_) => None,
         }
     }
 
-    pub async fn propose(
-        &self,
-        command: Command,
-        deadline: Duration,
-    ) -> Result<Reply, ProposeError> {
+    async fn propose(&self, command: Command, deadline: Duration) -> Result<Reply, ProposeError> {
         match self {
             Self::Raft(raft) => raft.propose(command, deadline).await,
             Self::Fast(seat) => seat.propose(Proposal::Cluster(command), deadline).await,
         }
     }
 
-    pub async fn propose_nodes(
+    async fn propose_nodes(
         &self,
         command: NodesCommand,
         deadline: Duration,
@@ -114,7 +108,7 @@ impl<RT: AsyncRuntime> Handle<RT> {
         }
     }
 
-    pub async fn raise_level(&self, to: Level, deadline: Duration) -> Result<Reply, ProposeError> {
+    async fn raise_level(&self, to: Level, deadline: Duration) -> Result<Reply, ProposeError> {
         match self {
             Self::Raft(raft) => raft.raise_level(to, deadline).await,
             Self::Fast(seat) => {
@@ -123,59 +117,114 @@ impl<RT: AsyncRuntime> Handle<RT> {
         }
     }
 
-    pub async fn read_barrier(&self, deadline: Duration) -> Result<Arc<Applied>, BarrierError> {
+    async fn read_barrier(&self, deadline: Duration) -> Result<Arc<Applied>, BarrierError> {
         match self {
             Self::Raft(raft) => raft.read_barrier(deadline).await,
             Self::Fast(seat) => seat.read_barrier(deadline).await,
         }
     }
 
-    pub async fn disk_answers(&self, within: Duration) -> bool {
+    async fn disk_answers(&self, within: Duration) -> bool {
         match self {
             Self::Raft(raft) => raft.disk_answers(within).await,
             Self::Fast(seat) => seat.disk_answers(within).await,
         }
     }
 
-    pub fn applied(&self) -> watch::Receiver<Arc<Applied>> {
+    fn applied(&self) -> watch::Receiver<Arc<Applied>> {
         match self {
             Self::Raft(raft) => raft.applied(),
             Self::Fast(seat) => seat.applied(),
         }
     }
 
-    pub fn role(&self) -> watch::Receiver<Role> {
+    fn role(&self) -> watch::Receiver<Role> {
         match self {
             Self::Raft(raft) => raft.role(),
             Self::Fast(seat) => seat.role(),
         }
     }
 
-    pub fn known_leader(&self) -> Option<Leader> {
+    fn known_leader(&self) -> Option<Leader> {
         match self {
             Self::Raft(raft) => raft.known_leader(),
             Self::Fast(seat) => seat.known_leader(),
         }
     }
 
-    pub fn is_fit(&self) -> bool {
+    fn is_fit(&self) -> bool {
         self.fitness().get().is_fit()
     }
 
-    pub fn fitness(&self) -> watch::Receiver<Fitness> {
+    fn fitness(&self) -> watch::Receiver<Fitness> {
         match self {
             Self::Raft(raft) => raft.fitness(),
             Self::Fast(seat) => seat.fitness(),
         }
     }
 
-    pub fn metrics(&self) -> Metrics {
+    fn metrics(&self) -> Metrics {
         match self {
             Self::Raft(raft) => raft.metrics(),
             Self::Fast(seat) => seat.metrics(),
         }
     }
 
+    fn level(&self) -> Level {
+        match self {
+            Self::Raft(raft) => raft.level(),
+            Self::Fast(seat) => seat.options().level,
+        }
+    }
+
+    async fn levels(&self, further: Option<(u64, Peer)>) -> BTreeMap<u64, Level> {
+        match self {
+            Self::Raft(raft) => raft.levels(further).await,
+            Self::Fast(seat) => seat.levels(further),
+        }
+    }
+
+    fn successors(&self, lag_max: u64) -> Vec<(u64, Peer)> {
+        match self {
+            Self::Raft(raft) => raft.successors(lag_max),
+            Self::Fast(seat) => seat.successors(lag_max),
+        }
+    }
+
+    async fn transfer_leadership(&self, to: u64, deadline: Duration) -> Result<(), TransferError> {
+        match self {
+            Self::Raft(raft) => raft.transfer_leadership(to, deadline).await,
+            Self::Fast(seat) => seat.transfer_leadership(to, deadline).await,
+        }
+    }
+
+    fn group(&self) -> Option<(Group, Anchor)> {
+        match self {
+            Self::Raft(raft) => raft.group().map(|(group, anchor)| (group, Anchor::Raft(anchor))),
+            Self::Fast(seat) => seat.group().map(|(group, term)| (group, Anchor::Fast(term))),
+        }
+    }
+
+    async fn change_nodes(
+        &self,
+        step: Step,
+        peer: Peer,
+        anchor: Anchor,
+        deadline: Duration,
+    ) -> Result<(), MembershipError> {
+        match (self, anchor) {
+            (Self::Raft(raft), Anchor::Raft(anchor)) => {
+                raft.change_nodes(step, peer, anchor, deadline).await
+            }
+            (Self::Fast(seat), Anchor::Fast(term)) => {
+                seat.change_nodes(step, peer, term, deadline).await
+            }
+            _ => unreachable!("a run has one kind of agreement"),
+        }
+    }
+}
+
+impl<RT: AsyncRuntime> Handle<RT> {
     pub async fn shutdown(&self) {
         match self {
             Self::Raft(raft) => raft.shutdown().await,
@@ -198,63 +247,6 @@ impl<RT: AsyncRuntime> Handle<RT> {
             Self::Raft(raft) => raft.removed().await,
             // It is sent nothing any more, and nobody counts its vote.
             Self::Fast(_) => std::future::pending().await,
-        }
-    }
-
-    pub fn level(&self) -> Level {
-        match self {
-            Self::Raft(raft) => raft.level(),
-            Self::Fast(seat) => seat.options().level,
-        }
-    }
-
-    pub async fn levels(&self, further: Option<(u64, Peer)>) -> BTreeMap<u64, Level> {
-        match self {
-            Self::Raft(raft) => raft.levels(further).await,
-            Self::Fast(seat) => seat.levels(further),
-        }
-    }
-
-    pub fn successors(&self, lag_max: u64) -> Vec<(u64, Peer)> {
-        match self {
-            Self::Raft(raft) => raft.successors(lag_max),
-            Self::Fast(seat) => seat.successors(lag_max),
-        }
-    }
-
-    pub async fn transfer_leadership(
-        &self,
-        to: u64,
-        deadline: Duration,
-    ) -> Result<(), TransferError> {
-        match self {
-            Self::Raft(raft) => raft.transfer_leadership(to, deadline).await,
-            Self::Fast(seat) => seat.transfer_leadership(to, deadline).await,
-        }
-    }
-
-    pub fn group(&self) -> Option<(Group, Anchor)> {
-        match self {
-            Self::Raft(raft) => raft.group().map(|(group, anchor)| (group, Anchor::Raft(anchor))),
-            Self::Fast(seat) => seat.group().map(|(group, term)| (group, Anchor::Fast(term))),
-        }
-    }
-
-    pub async fn change_nodes(
-        &self,
-        step: Step,
-        peer: Peer,
-        anchor: Anchor,
-        deadline: Duration,
-    ) -> Result<(), MembershipError> {
-        match (self, anchor) {
-            (Self::Raft(raft), Anchor::Raft(anchor)) => {
-                raft.change_nodes(step, peer, anchor, deadline).await
-            }
-            (Self::Fast(seat), Anchor::Fast(term)) => {
-                seat.change_nodes(step, peer, term, deadline).await
-            }
-            _ => unreachable!("a run has one kind of agreement"),
         }
     }
 }

@@ -12,13 +12,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::Rt;
-use crate::domain::lookout::Knock;
-use crate::node::front::{Absent, Fronts};
-use crate::raft::{self, AsyncRuntime as _, Peer};
-use crate::session;
+use quorate_domain::lookout::Knock;
 use quorate_world::exec::{self, MachineId, ScopeId};
 use quorate_world::net::{self, Failure, Port};
+
+use crate::Rt;
+use crate::node::front::{Absent, Fronts};
+use crate::raft::{self, AsyncRuntime as _, Peer};
 
 /// The port of Raft.
 pub const RAFT: Port = 1;
@@ -109,13 +109,13 @@ const RAFT_METHODS: [(raft::Method, &str); 6] = [
     (raft::Method::TransferLeader, "transfer-leader"),
 ];
 
-const SESSION_METHODS: [(session::Method, &str); 6] = [
-    (session::Method::Register, "register"),
-    (session::Method::Report, "report"),
-    (session::Method::Poll, "poll"),
-    (session::Method::Renew, "renew"),
-    (session::Method::Catalogue, "catalogue"),
-    (session::Method::Promise, "promise"),
+const SESSION_METHODS: [(quorate_agent_rpc::Method, &str); 6] = [
+    (quorate_agent_rpc::Method::Register, "register"),
+    (quorate_agent_rpc::Method::Report, "report"),
+    (quorate_agent_rpc::Method::Poll, "poll"),
+    (quorate_agent_rpc::Method::Renew, "renew"),
+    (quorate_agent_rpc::Method::Catalogue, "catalogue"),
+    (quorate_agent_rpc::Method::Promise, "promise"),
 ];
 
 fn number<M: Copy + PartialEq>(methods: &[(M, &'static str)], method: M) -> (u8, &'static str) {
@@ -140,19 +140,21 @@ impl raft::Transport for Wire {
     }
 }
 
-impl session::Transport for Wire {
+impl quorate_agent_rpc::Transport for Wire {
     async fn call(
         &self,
         address: &str,
-        method: session::Method,
+        method: quorate_agent_rpc::Method,
         body: Vec<u8>,
         deadline: Duration,
-    ) -> Result<Vec<u8>, session::TransportError> {
+    ) -> Result<Vec<u8>, quorate_agent_rpc::TransportError> {
         let method = number(&SESSION_METHODS, method);
         let outcome = self.call((address, SESSION), method, body, deadline).await;
         outcome.map_err(|e| match e {
-            Failed::TimedOut => session::TransportError::TimedOut,
-            Failed::Unreachable(why) => session::TransportError::Unreachable(why.to_owned()),
+            Failed::TimedOut => quorate_agent_rpc::TransportError::TimedOut,
+            Failed::Unreachable(why) => {
+                quorate_agent_rpc::TransportError::Unreachable(why.to_owned())
+            }
         })
     }
 

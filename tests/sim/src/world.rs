@@ -7,21 +7,22 @@ use std::ops::ControlFlow;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use quorate_agent::Member;
+use quorate_host::watch;
+use quorate_types::{BootTime, ClusterName};
 use quorate_world::check::Judge;
 use quorate_world::exec::{self, MachineId, World};
 use quorate_world::net::{Network, Quality};
 use quorate_world::schedule::{self, Controller, Event, Plan, Topology};
 use quorate_world::timeline::{Class, Timeline};
 
-use crate::agent::Member;
 use crate::database::Databases;
 use crate::disk::{Disk, Speed};
-use crate::domain::types::{BootTime, ClusterName};
 use crate::faults::{self, Faults};
+use crate::log;
 use crate::node::{self, Node, Place, Setup};
 use crate::raft::{self, Agreement, Applied, Role};
 use crate::transport::{Book, Wire};
-use crate::{log, watch};
 
 /// Name of the control plane.
 const CONTROL_PLANE: &str = "sim";

@@ -10,8 +10,6 @@ mod agreement;
 mod finale;
 mod judge;
 mod promises;
-#[cfg(test)]
-mod promises_test;
 mod required;
 mod rows;
 mod violation;

@@ -19,7 +19,7 @@ mod wire;
 mod writer;
 
 #[cfg(test)]
-mod toy_test;
+mod toy;
 
 use std::future::Future;
 use std::sync::Arc;

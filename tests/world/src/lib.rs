@@ -11,6 +11,3 @@ pub mod pg;
 pub mod schedule;
 pub mod shrink;
 pub mod timeline;
-
-pub use quorate_domain as domain;
-pub use quorate_host::{clock, watch};

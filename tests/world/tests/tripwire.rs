@@ -56,7 +56,7 @@ const LEAKS: [(&str, &str, fn()); 8] = [
     }),
     ("sleep", "nanosleep", || std::thread::sleep(Duration::from_nanos(1))),
     ("product_clock", "clock_gettime", || {
-        quorate_world::clock::boot_now();
+        quorate_host::clock::boot_now();
     }),
 ];
 

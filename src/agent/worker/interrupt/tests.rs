@@ -1,24 +1,25 @@
 use std::future::pending;
 use std::sync::{Mutex, PoisonError};
 
+use quorate_domain::command::Change;
+use quorate_domain::fixture::{Bench, SYSTEM, cluster, follow_duty, guard, m};
+use quorate_domain::lease::HolderLease;
+use quorate_domain::lineage::Lineage;
+use quorate_domain::observation::{Confirmed, Data};
+use quorate_domain::record::MemberRecord;
+use quorate_domain::state::{CloseReason, ClusterSpec, ClusterState};
+use quorate_domain::sync::SyncConfig;
+use quorate_host::clock::BootClock;
+use quorate_host::runtime::BootRuntime;
+use quorate_types::{Epoch, GuardId, Lsn, SystemId};
+
 use super::*;
-use crate::agent::driver::{
+use crate::driver::{
     Asked, Attached, CopySpace, Emptiness, Position, Progress, Rewound, RunState, Seen, StartMode,
     Started, Survey, Upkeep, UpkeepDuty,
 };
-use crate::agent::poll::Known;
-use crate::agent::worker::fixture_test::{self, Surroundings, surround, unwatched};
-use crate::clock::BootClock;
-use crate::domain::command::Change;
-use crate::domain::fixture_test::{Bench, SYSTEM, cluster, follow_duty, guard, m};
-use crate::domain::lease::HolderLease;
-use crate::domain::lineage::Lineage;
-use crate::domain::observation::{Confirmed, Data};
-use crate::domain::record::MemberRecord;
-use crate::domain::state::{CloseReason, ClusterSpec, ClusterState};
-use crate::domain::sync::SyncConfig;
-use crate::domain::types::{Epoch, GuardId, Lsn, SystemId};
-use crate::runtime::BootRuntime;
+use crate::poll::Known;
+use crate::worker::fixture::{self, Surroundings, surround, unwatched};
 
 type Outcome<T> = std::result::Result<T, Error>;
 
@@ -123,7 +124,7 @@ impl Database for Hangs {
     async fn open_writes(&self, _: Epoch, _: &SyncConfig, _: &ClusterSpec) -> Outcome<()> {
         Err(Error::Unconfirmed("a test".to_owned()))
     }
-    async fn hand_over(&self, _: &crate::domain::types::MemberName, _: &Asked) -> Outcome<()> {
+    async fn hand_over(&self, _: &quorate_types::MemberName, _: &Asked) -> Outcome<()> {
         self.call("hand_over");
         Ok(())
     }
@@ -157,7 +158,7 @@ impl Database for Hangs {
     }
 }
 
-type OneWorker = fixture_test::OneWorker<Hangs>;
+type OneWorker = fixture::OneWorker<Hangs>;
 
 /// Member `a`, with its worker and what moves it.
 struct World {
@@ -233,7 +234,7 @@ impl World {
             begun.another().await;
             change(self);
         });
-        assert!(matches!(pause, Some(super::super::Pause::None | super::super::Pause::For(_))));
+        assert!(matches!(pause, Some(crate::worker::Pause::None | crate::worker::Pause::For(_))));
         assert_eq!(self.database.calls(), ["dropped"]);
         // What runs out of its time is told: this did not.
         assert_eq!(self.shared.lock().problems.get("maintenance"), None);
@@ -396,7 +397,7 @@ async fn a_server_that_ends_each_time_is_started_again_after_a_pause() {
     world.shared.lock().symptoms.startup_deaths = 3;
     world.database.tree.send_replace(Tree::Ending { how: "exit code 1".to_owned() });
     let pause = worker.step().await;
-    assert!(matches!(pause, super::super::Pause::Firmly(_)));
+    assert!(matches!(pause, crate::worker::Pause::Firmly(_)));
     assert!(world.shared.lock().problems["end"].contains("exit code 1"));
     // That its tree is gone is the worker's own doing.
     let quiet = BootRuntime::timeout(Duration::from_millis(50), worker.wait(pause));
@@ -405,7 +406,7 @@ async fn a_server_that_ends_each_time_is_started_again_after_a_pause() {
     let mut state = world.bench.state().clone();
     state.spec_revision += 1;
     world.publish_state(state);
-    let long = super::super::Pause::Firmly(Duration::from_secs(3600));
+    let long = crate::worker::Pause::Firmly(Duration::from_secs(3600));
     let woken = BootRuntime::timeout(Duration::from_secs(60), worker.wait(long));
     assert!(woken.await.is_ok());
 }

@@ -3,24 +3,25 @@
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use quorate_domain::command::Change;
+use quorate_domain::desired::FollowDuty;
+use quorate_domain::fixture::{Bench, SYSTEM, cluster, follow_duty, m, sealed};
+use quorate_domain::lineage::Lineage;
+use quorate_domain::place::Part;
+use quorate_domain::state::{CloseReason, ClusterSpec, SynchronousMode};
+use quorate_domain::sync::SyncConfig;
+use quorate_host::clock::BootClock;
+use quorate_host::watch;
+use quorate_types::{BootTime, GuardId, Lsn, MemberName};
+
 use super::*;
-use crate::agent::driver::{
+use crate::driver::{
     Asked, Attached, CopySpace, Emptiness, Position, Progress, Rewound, RunState, Seen, StartMode,
     Started, Survey, Tree, Upkeep, UpkeepDuty,
 };
-use crate::agent::poll::{Known, Snapshot};
-use crate::agent::shared::Shared;
-use crate::agent::worker::fixture_test::{self, Surroundings, surround, unwatched};
-use crate::clock::BootClock;
-use crate::domain::command::Change;
-use crate::domain::desired::FollowDuty;
-use crate::domain::fixture_test::{Bench, SYSTEM, cluster, follow_duty, m, sealed};
-use crate::domain::lineage::Lineage;
-use crate::domain::place::Part;
-use crate::domain::state::{CloseReason, ClusterSpec, SynchronousMode};
-use crate::domain::sync::SyncConfig;
-use crate::domain::types::{BootTime, GuardId, Lsn, MemberName};
-use crate::watch;
+use crate::poll::{Known, Snapshot};
+use crate::shared::Shared;
+use crate::worker::fixture::{self, Surroundings, surround, unwatched};
 
 type Outcome<T> = std::result::Result<T, Error>;
 
@@ -122,7 +123,7 @@ impl Database for Disks {
     }
 }
 
-type OneWorker = fixture_test::OneWorker<Disks>;
+type OneWorker = fixture::OneWorker<Disks>;
 
 /// Member `a`, with its worker and its disks.
 struct World {

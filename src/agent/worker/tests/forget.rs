@@ -3,29 +3,30 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use super::fixture_test::{self, Surroundings, surround, unwatched};
-use super::*;
-use crate::agent::driver::{
+use quorate_agent_rpc::wire::{Claim, Renewal};
+use quorate_domain::adoption::Adopted;
+use quorate_domain::alarm::AlarmCode;
+use quorate_domain::desired::FollowDuty;
+use quorate_domain::fixture::{Bench, SYSTEM, cluster, follow_duty, guard, m};
+use quorate_domain::lease::Timing;
+use quorate_domain::lineage::Lineage;
+use quorate_domain::observation::{Condition, Fencing, Reloaded};
+use quorate_domain::place::Place;
+use quorate_domain::record::DataMark;
+use quorate_domain::state::ClusterSpec;
+use quorate_domain::sync::SyncConfig;
+use quorate_host::clock::BootClock;
+use quorate_host::runtime::BootRuntime;
+use quorate_types::space::{Disks, Space};
+
+use crate::driver::{
     Asked, Attached, CopySpace, Emptiness, Position, Progress, Rewound, Seen, Started, Survey,
     Upkeep, UpkeepDuty,
 };
-use crate::agent::hooks::Role;
-use crate::agent::{renew, survey};
-use crate::clock::BootClock;
-use crate::domain::adoption::Adopted;
-use crate::domain::alarm::AlarmCode;
-use crate::domain::desired::FollowDuty;
-use crate::domain::fixture_test::{Bench, SYSTEM, cluster, follow_duty, guard, m};
-use crate::domain::lease::Timing;
-use crate::domain::lineage::Lineage;
-use crate::domain::observation::{Condition, Fencing, Reloaded};
-use crate::domain::place::Place;
-use crate::domain::record::DataMark;
-use crate::domain::space::{Disks, Space};
-use crate::domain::state::ClusterSpec;
-use crate::domain::sync::SyncConfig;
-use crate::runtime::BootRuntime;
-use crate::session::wire::{Claim, Renewal};
+use crate::hooks::Role;
+use crate::worker::fixture::{self, Surroundings, surround, unwatched};
+use crate::worker::*;
+use crate::{renew, survey};
 
 type Outcome<T> = std::result::Result<T, Error>;
 
@@ -129,7 +130,7 @@ struct World {
     _stop: watch::Sender<bool>,
 }
 
-type OneWorker = fixture_test::OneWorker<Server>;
+type OneWorker = fixture::OneWorker<Server>;
 
 impl World {
     fn new() -> (Self, OneWorker) {

@@ -8,25 +8,25 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use quorate_backup::configuration;
-use quorate_backup::log::{IDLE_UPLOAD_INTERVAL, now, timelines};
+use quorate_domain::backup::{Coverage, Note};
+use quorate_domain::specification::StoredSpec;
+use quorate_domain::standby::Following;
+use quorate_domain::state::ClusterSpec;
+use quorate_postgres::sql::Session;
+use quorate_types::{Lsn, WallMillis};
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
 use super::{CONTROL_INTERVAL, Course, Follower, REQUEST_TIMEOUT};
-use crate::backups::configuration::Current;
-use crate::backups::hot_standby::HotStandby;
-use crate::backups::polling::{Polling, WAL_INTERVAL_MAX};
-use crate::backups::promotion;
-use crate::backups::recover::Watched;
-use crate::backups::replay_state::{Progress, Sample};
-use crate::backups::stream::Stream;
-use crate::domain::backup::{Coverage, Note};
-use crate::domain::specification::StoredSpec;
-use crate::domain::standby::Following;
-use crate::domain::state::ClusterSpec;
-use crate::domain::types::{Lsn, WallMillis};
-use crate::postgres::sql::Session;
+use crate::configuration;
+use crate::daemon::configuration::Current;
+use crate::daemon::hot_standby::HotStandby;
+use crate::daemon::polling::{Polling, WAL_INTERVAL_MAX};
+use crate::daemon::promotion;
+use crate::daemon::recover::Watched;
+use crate::daemon::replay_state::{Progress, Sample};
+use crate::daemon::stream::Stream;
+use crate::log::{IDLE_UPLOAD_INTERVAL, now, timelines};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// After another member's promotion, replay that does not advance for this long is complete.

@@ -4,11 +4,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quorate_domain::types::Timeline;
 use quorate_postgres::access::Access;
 use quorate_postgres::credentials::{Login, Password};
 use quorate_postgres::history::History;
 use quorate_postgres::os_user::OsUser;
+use quorate_types::Timeline;
 
 use super::*;
 use crate::keys::wrapping::mark;

@@ -2,8 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_domain::calendar;
-use quorate_domain::types::{Lsn, Timeline, WallMillis};
+use quorate_types::{Lsn, Timeline, WallMillis, calendar};
 
 use super::timeline::{Skip, TimelineInfo, split};
 use crate::base::{self, Backups, Summary};

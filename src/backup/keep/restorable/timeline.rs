@@ -10,8 +10,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use quorate_domain::types::{Lsn, Timeline, WallMillis};
 use quorate_postgres::history::History;
+use quorate_types::{Lsn, Timeline, WallMillis};
 
 use crate::log::{self, Reach, Search};
 use crate::restore::{WallMicros, Window};

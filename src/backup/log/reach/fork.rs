@@ -2,8 +2,8 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use quorate_domain::types::{Lsn, Timeline, WallMillis};
 use quorate_postgres::history::{Entry, History};
+use quorate_types::{Lsn, Timeline, WallMillis};
 
 use super::record::{Decoder, Event, PAGE_BYTES};
 use crate::log::gather::read;

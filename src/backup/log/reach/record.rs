@@ -3,7 +3,7 @@
 //! The layout is that of PostgreSQL's `access/xlogrecord.h` and `access/xlog_internal.h`. Objects are
 //! authenticated before they get here, so record checksums are not verified again.
 
-use quorate_domain::types::{Lsn, Timeline};
+use quorate_types::{Lsn, Timeline};
 
 use crate::restore::WallMicros;
 

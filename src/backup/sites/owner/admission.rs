@@ -263,7 +263,7 @@ impl Claim {
 
 impl Sites {
     /// Checks a repository before a write to it.
-    pub(in crate::sites) async fn admit(&self, at: usize) -> Result<(), Trouble> {
+    pub(crate) async fn admit(&self, at: usize) -> Result<(), Trouble> {
         self.admit_within(at, CHECK_INTERVAL).await
     }
 
@@ -280,7 +280,7 @@ impl Sites {
     }
 
     /// Why the owner does not use this location, if it does not hold the known repository.
-    pub(in crate::sites) fn rejected(&self, site: &Site) -> Option<Trouble> {
+    pub(crate) fn rejected(&self, site: &Site) -> Option<Trouble> {
         let claim = self.claim.as_ref().filter(|claim| claim.owner.is_some())?;
         let why = claim.admissions().rejected.get(&location(site))?.1.clone();
         Some(Trouble::new(Cause::Lasting, why))

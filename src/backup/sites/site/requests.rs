@@ -28,7 +28,7 @@ impl Requests {
 
 /// The kinds of requests that are counted separately.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::sites) enum RequestKind {
+pub(crate) enum RequestKind {
     Put,
     List,
     Get,
@@ -37,7 +37,7 @@ pub(in crate::sites) enum RequestKind {
 
 /// The live counters behind [`Requests`].
 #[derive(Debug, Default)]
-pub(in crate::sites) struct RequestCounters([AtomicU64; 4]);
+pub(crate) struct RequestCounters([AtomicU64; 4]);
 
 impl RequestCounters {
     pub fn add(&self, kind: RequestKind, count: u64) {

@@ -26,7 +26,7 @@ const METADATA_HOSTS: &str = "169.254.0.0/16,metadata.google.internal";
 
 /// A response that needs a configuration change. `object_store` would report it without the details.
 #[derive(Debug, thiserror::Error)]
-pub(in crate::sites) enum ResponseError {
+pub(crate) enum ResponseError {
     #[error("the bucket is in another region: set `region = \"{0}\"`")]
     WrongRegion(String),
     #[error("the store responds with a redirect ({0}): correct `region` or `endpoint`")]

@@ -11,7 +11,7 @@ use futures_util::future::BoxFuture;
 use object_store::CredentialProvider;
 use object_store::aws::AwsCredential;
 use quorate_config::place::is_container_endpoint;
-use quorate_domain::calendar::days_since_1970;
+use quorate_types::calendar::days_since_1970;
 use reqwest::header::{AUTHORIZATION, CONTENT_TYPE};
 use reqwest::{Client, RequestBuilder, Url};
 
@@ -31,7 +31,7 @@ const EC2_ENDPOINT: &str = "http://169.254.169.254";
 /// Credentials could not be obtained. Never contains a token or a key.
 #[derive(Debug, thiserror::Error)]
 #[error("could not get {kind} credentials from {endpoint}: {detail}")]
-pub(in crate::sites) struct CredentialsError {
+pub(crate) struct CredentialsError {
     kind: &'static str,
     endpoint: String,
     detail: String,

@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use quorate_pgwire::refusal::Refusal;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 
@@ -21,7 +22,6 @@ use crate::pool::server::timed_out;
 use crate::pool::session_state::Mobility;
 use crate::pool::slot::Usage;
 use crate::positions::catches_up;
-use crate::refusal::Refusal;
 use crate::relay::{fail, lost};
 use crate::session::{Port, cancel, over};
 use crate::sessions::order;

@@ -2,12 +2,15 @@
 
 use std::time::Duration;
 
+use quorate_pgwire::frames::{self, HEAD};
+use quorate_pgwire::protocol::frontend;
+use quorate_pgwire::refusal::{Refusal, field};
+use quorate_pgwire::sql::{Lexer, split_cstring};
 use tokio::time::Instant;
 use tracing::warn;
 
 use super::{Attachment, End, Phase};
 use crate::account::count;
-use crate::frames::{self, HEAD};
 use crate::login::Failure;
 use crate::moving::accepts_logins;
 use crate::place::Now;
@@ -16,10 +19,7 @@ use crate::pool::exchange::{FAILED, IDLE, Interruption};
 use crate::pool::internal::{Batch, Error};
 use crate::pool::parameters::APPLICATION_NAME;
 use crate::pool::session_state::Mobility;
-use crate::protocol::frontend;
-use crate::refusal::{Refusal, field};
 use crate::sessions::lock;
-use crate::sql::{Lexer, split_cstring};
 
 /// After this many connections in a row could not take a client's state, its statement fails.
 const RESET_ATTEMPTS: u8 = 3;

@@ -5,18 +5,18 @@ use std::future::poll_fn;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 
+use quorate_pgwire::frames::{self, HEAD, batch};
+use quorate_pgwire::protocol::frontend;
+use quorate_pgwire::refusal::Refusal;
 use tokio::time::Instant;
 
 use super::{Attachment, Phase, REPLAY_MAX};
 use crate::flow::{BUFFER, Backlog, read};
-use crate::frames::{self, HEAD, batch};
 use crate::login::Failure;
 use crate::pool::client::{LEAVE_GRACE, Next, READ_AHEAD};
 use crate::pool::exchange::{IDLE, Interruption, Stop};
 use crate::pool::session_state::Mobility;
 use crate::pool::slot::Usage;
-use crate::protocol::frontend;
-use crate::refusal::Refusal;
 use crate::relay::lost;
 use crate::session::Spread;
 use crate::sessions::{lock, order};

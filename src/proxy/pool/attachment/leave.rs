@@ -2,17 +2,17 @@
 
 use std::time::Duration;
 
+use quorate_pgwire::frames::message;
+use quorate_pgwire::protocol::{backend, frontend};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::Attachment;
-use crate::frames::message;
 use crate::login::Failure;
 use crate::pool::exchange::IDLE;
 use crate::pool::server::CLOSE_TIMEOUT;
 use crate::pool::session_state::Mobility;
 use crate::pool::slot::Usage;
-use crate::protocol::{backend, frontend};
 use crate::session::over;
 use crate::wire::farewell;
 

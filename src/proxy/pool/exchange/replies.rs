@@ -2,15 +2,16 @@
 
 use std::sync::Arc;
 
+use quorate_pgwire::frames::{self, HEAD, WHOLE_MAX, message};
+use quorate_pgwire::protocol::{backend as reply, frontend};
+use quorate_pgwire::refusal::field;
+use quorate_pgwire::sql::split_cstring;
+
 use super::{CopyIn, Exchange, IDLE, Remainder, Request};
 use crate::commit_guard::inspects;
-use crate::frames::{self, HEAD, WHOLE_MAX, message};
 use crate::pool::parameters::APPLICATION_NAME;
 use crate::pool::session_state::{BackendState, SessionState};
 use crate::pool::statements::{Description, Loaded, Statement, result_columns};
-use crate::protocol::{backend as reply, frontend};
-use crate::refusal::field;
-use crate::sql::split_cstring;
 
 /// The fields of PostgreSQL's error for a statement whose result columns have changed. Drivers recognize it by its
 /// routine, and prepare the statement again.

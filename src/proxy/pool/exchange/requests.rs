@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
+use quorate_pgwire::frames::{self, Broken, HEAD, WHOLE_MAX, message};
+use quorate_pgwire::protocol::frontend;
+use quorate_pgwire::sql::split_cstring;
+
 use super::{Exchange, Remainder, Request};
-use crate::frames::{self, Broken, HEAD, WHOLE_MAX, message};
 use crate::pool::internal::NAME_PREFIX;
 use crate::pool::session_state::{BackendState, SessionState};
 use crate::pool::statements::{Loaded, Reference, Source, references, significant};
-use crate::protocol::frontend;
-use crate::sql::split_cstring;
 use crate::touch::Effect;
 
 /// Maximum length of a Query or Parse that is examined. A longer one is passed on as it arrives, and pins the session.

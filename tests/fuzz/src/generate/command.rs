@@ -1,17 +1,18 @@
 //! Commands near what a state would take.
 
+use quorate_domain::alarm::{Alarm, AlarmCode, Notice, NoticeCode};
+use quorate_domain::candidate::{self, Proof};
+use quorate_domain::clusters::ClustersChange;
+use quorate_domain::command::{Basis, Change, Command, Grant};
+use quorate_domain::membership::MembershipChange;
+use quorate_domain::observation::{Sealed, Sequence};
+use quorate_domain::state::{CloseReason, ClusterSpec, Outcome, SynchronousMode, Tags};
+use quorate_domain::sync::SyncConfig;
+use quorate_domain::{ClusterState, ControlState};
+use quorate_types::{Epoch, MemberName, WallMillis};
+
 use super::operation::operation;
 use super::{cluster, epoch, guard, lineage, lsn, member, node, sealed, sync, system_id};
-use crate::domain::alarm::{Alarm, AlarmCode, Notice, NoticeCode};
-use crate::domain::candidate::{self, Proof};
-use crate::domain::clusters::ClustersChange;
-use crate::domain::command::{Basis, Change, Command, Grant};
-use crate::domain::membership::MembershipChange;
-use crate::domain::observation::{Sealed, Sequence};
-use crate::domain::state::{CloseReason, ClusterSpec, Outcome, SynchronousMode, Tags};
-use crate::domain::sync::SyncConfig;
-use crate::domain::types::{Epoch, MemberName, WallMillis};
-use crate::domain::{ClusterState, ControlState};
 use crate::input::Input;
 
 const REASONS: [CloseReason; 6] = [
@@ -221,7 +222,7 @@ fn many<T: Clone>(input: &mut Input<'_>, mut item: impl FnMut(&mut Input<'_>) ->
 
 fn bootstrapper(input: &mut Input<'_>, state: &ClusterState) -> MemberName {
     match &state.phase {
-        crate::domain::state::Phase::Bootstrapping { member } if !input.stray() => member.clone(),
+        quorate_domain::state::Phase::Bootstrapping { member } if !input.stray() => member.clone(),
         _ => member(input),
     }
 }

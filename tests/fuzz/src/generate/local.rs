@@ -1,12 +1,13 @@
 //! What a member is, as its agent knows it.
 
+use quorate_domain::ClusterState;
+use quorate_domain::lease::HolderLease;
+use quorate_domain::observation::{Confirmed, Data};
+use quorate_domain::reconcile::{Local, Process};
+use quorate_domain::record::{DataMark, MemberRecord};
+use quorate_types::{BootTime, ClusterName, Epoch, MemberName};
+
 use super::{epoch, guard, lsn, sealed, system_id};
-use crate::domain::ClusterState;
-use crate::domain::lease::HolderLease;
-use crate::domain::observation::{Confirmed, Data};
-use crate::domain::reconcile::{Local, Process};
-use crate::domain::record::{DataMark, MemberRecord};
-use crate::domain::types::{BootTime, ClusterName, Epoch, MemberName};
 use crate::input::Input;
 
 /// What `member` may be while the cluster's state is `state`.

@@ -1,11 +1,12 @@
 //! Commands of the operator.
 
+use quorate_domain::ClusterState;
+use quorate_domain::command::Change;
+use quorate_domain::operation::{Later, Restart, Step};
+use quorate_domain::token::Token;
+use quorate_types::{Epoch, WallMillis};
+
 use super::{guard, member};
-use crate::domain::ClusterState;
-use crate::domain::command::Change;
-use crate::domain::operation::{Later, Restart, Step};
-use crate::domain::token::Token;
-use crate::domain::types::{Epoch, WallMillis};
 use crate::input::Input;
 
 /// A command that begins, moves on or ends an operation, or a pause.

@@ -2,15 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use super::{epoch, guard_of, lineage, lsn, member, sealed, system_id};
-use crate::domain::ClusterState;
-use crate::domain::alarm::{Alarm, AlarmCode, Notice, NoticeCode};
-use crate::domain::observation::{
+use quorate_domain::ClusterState;
+use quorate_domain::alarm::{Alarm, AlarmCode, Notice, NoticeCode};
+use quorate_domain::observation::{
     Condition, Confirmed, Data, Fencing, PrimaryView, Progress, Report, Sequence, StandbyProgress,
     StandbyView,
 };
-use crate::domain::space::{Aside, Disks, Space};
-use crate::domain::types::{Epoch, MemberName};
+use quorate_types::space::{Aside, Disks, Space};
+use quorate_types::{Epoch, MemberName};
+
+use super::{epoch, guard_of, lineage, lsn, member, sealed, system_id};
 use crate::input::Input;
 
 fn space(input: &mut Input<'_>) -> Space {

@@ -1,12 +1,12 @@
 //! `domain::apply`: any commands on any state that commands reach.
 
-use crate::domain::Command;
-use crate::domain::apply::Position;
-use crate::domain::types::WallMillis;
-use crate::generate;
+use quorate_domain::Command;
+use quorate_domain::apply::Position;
+use quorate_types::WallMillis;
+
 use crate::input::Input;
 use crate::judge::Log;
-use crate::states;
+use crate::{generate, states};
 
 /// More would only make it slow: every state is reached by few commands.
 const STEPS_MAX: usize = 48;

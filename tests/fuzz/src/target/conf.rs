@@ -4,15 +4,15 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use crate::domain::types::{ClusterName, Epoch};
-use crate::generate;
-use crate::input::Input;
-use crate::postgres::conf::{
+use quorate_postgres::conf::{
     self, Role, Settings, Standby, Synchronous, check_operator, is_owned, render, render_operator,
     render_replication, strip_owned,
 };
-use crate::postgres::hba::{self, Rules};
-use crate::postgresql;
+use quorate_postgres::hba::{self, Rules};
+use quorate_types::{ClusterName, Epoch};
+
+use crate::input::Input;
+use crate::{generate, postgresql};
 
 /// The first byte chooses what the rest is taken for.
 pub fn run(bytes: &[u8]) {

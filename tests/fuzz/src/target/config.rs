@@ -2,11 +2,11 @@
 
 use std::path::Path;
 
-use crate::alloc;
-use crate::config::{Config, Error};
-use crate::domain::invariants::spec_problem;
-use crate::postgres::conf::check_operator;
-use crate::postgresql;
+use quorate_config::{Config, Error};
+use quorate_domain::invariants::spec_problem;
+use quorate_postgres::conf::check_operator;
+
+use crate::{alloc, postgresql};
 
 /// The file.
 pub fn run(bytes: &[u8]) {

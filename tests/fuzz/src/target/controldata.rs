@@ -2,10 +2,11 @@
 
 use std::fmt::Write;
 
+use quorate_postgres::controldata::{ClusterState, ControlData, Error, FLOOR, parse};
+use quorate_postgres::wal::is_segment_size;
+use quorate_types::Lsn;
+
 use crate::alloc;
-use crate::domain::types::Lsn;
-use crate::postgres::controldata::{ClusterState, ControlData, Error, FLOOR, parse};
-use crate::postgres::wal::is_segment_size;
 
 /// The output, as text.
 pub fn run(bytes: &[u8]) {

@@ -1,8 +1,9 @@
 //! Packets between the agent and a guard, which may be of another version: `guard::protocol`.
 
+use quorate_guard::protocol::{PACKET_BYTES_MAX, Reply, Request};
+use quorate_guard::status::TreeState;
+
 use crate::alloc;
-use crate::guard::protocol::{PACKET_BYTES_MAX, Reply, Request};
-use crate::guard::status::TreeState;
 
 /// The packet, taken for a request and for a reply.
 pub fn run(bytes: &[u8]) {

@@ -1,10 +1,11 @@
 //! Timeline history files: `postgres::history`, and the lineage that is read from them.
 
+use quorate_postgres::history::{History, file_name, parse_file_name};
+use quorate_postgres::wal::Segment;
+use quorate_types::{Lsn, Timeline};
+
 use crate::alloc;
-use crate::domain::types::{Lsn, Timeline};
 use crate::input::Input;
-use crate::postgres::history::{History, file_name, parse_file_name};
-use crate::postgres::wal::Segment;
 
 /// Four bytes of the timeline, then the file.
 pub fn run(bytes: &[u8]) {

@@ -2,20 +2,20 @@
 
 use std::time::Duration;
 
-use crate::convert::{self, Seen};
-use crate::domain::apply::Position;
-use crate::domain::desired::{Desired, desired};
-use crate::domain::lease::LeaderLedger;
-use crate::domain::observation::Observations;
-use crate::domain::plan::{failover_check, plan, switchover_check};
-use crate::domain::reconcile::{Action, Local, Process, reconcile};
-use crate::domain::state::Stage;
-use crate::domain::types::{BootTime, MemberName, WallMillis};
-use crate::domain::{ClusterState, Command, Reply};
-use crate::generate;
+use quorate_api::convert::{self, Seen};
+use quorate_domain::apply::Position;
+use quorate_domain::desired::{Desired, desired};
+use quorate_domain::lease::LeaderLedger;
+use quorate_domain::observation::Observations;
+use quorate_domain::plan::{failover_check, plan, switchover_check};
+use quorate_domain::reconcile::{Action, Local, Process, reconcile};
+use quorate_domain::state::Stage;
+use quorate_domain::{ClusterState, Command, Reply};
+use quorate_types::{BootTime, MemberName, WallMillis};
+
 use crate::input::Input;
 use crate::judge::Log;
-use crate::states;
+use crate::{generate, states};
 
 const STEPS_MAX: usize = 96;
 

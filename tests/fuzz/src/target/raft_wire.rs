@@ -5,13 +5,13 @@ use openraft::raft::{
     VoteRequest, VoteResponse,
 };
 use openraft_rt_tokio::TokioRuntime;
+use quorate_raft::types::{SnapshotMeta, TypeConfig, Vote};
+use quorate_raft::wire::{self, Chunk, ChunkReply, Hello, HelloReply, Message, Refusal};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::alloc;
 use crate::input::Input;
-use crate::raft::types::{SnapshotMeta, TypeConfig, Vote};
-use crate::raft::wire::{self, Chunk, ChunkReply, Hello, HelloReply, Message, Refusal};
 
 type Types = TypeConfig<TokioRuntime>;
 

@@ -4,20 +4,20 @@ use std::sync::Arc;
 
 use futures_util::StreamExt;
 use prost::Message;
+use quorate_api::{Api, ProposeError, Source};
+use quorate_domain::apply::Position;
+use quorate_domain::observation::Observations;
+use quorate_domain::view::{ClusterView, Leadership, View};
+use quorate_domain::{Command, Reply};
+use quorate_host::watch::{Receiver, Sender};
+use quorate_pb::v1::control_plane_server::ControlPlane;
+use quorate_pb::{details, v1};
+use quorate_types::{BootTime, WallMillis};
 use tokio::sync::watch;
 use tonic::{Code, Request, Response, Status};
 
-use crate::api::{Api, ProposeError, Source};
-use crate::domain::apply::Position;
-use crate::domain::observation::Observations;
-use crate::domain::types::{BootTime, WallMillis};
-use crate::domain::{Command, Reply};
 use crate::input::Input;
-use crate::pb::v1::control_plane_server::ControlPlane;
-use crate::pb::{details, v1};
 use crate::run::block_on;
-use crate::view::{ClusterView, Leadership, View};
-use crate::watch::{Receiver, Sender};
 use crate::{generate, judge, states};
 
 /// Messages of a stream that are looked at.

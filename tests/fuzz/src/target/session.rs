@@ -2,16 +2,16 @@
 
 use std::fmt::Debug;
 
+use quorate_agent_rpc::wire::{
+    PollReply, PollRequest, RegisterReply, RegisterRequest, RenewReply, RenewRequest, ReportReply,
+    ReportRequest, SessionError, decode, encode,
+};
+use quorate_domain::record::MemberRecord;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::alloc;
-use crate::domain::record::MemberRecord;
 use crate::input::Input;
-use crate::session::wire::{
-    PollReply, PollRequest, RegisterReply, RegisterRequest, RenewReply, RenewRequest, ReportReply,
-    ReportRequest, SessionError, decode, encode,
-};
 
 /// The first byte chooses the message, the rest is its body.
 pub fn run(bytes: &[u8]) {

@@ -1,10 +1,10 @@
 //! What PostgreSQL's programs print, and what the kernel says of processes.
 
-use crate::domain::types::WallMillis;
-use crate::postgres::aside::{Aside, utc_stamp};
-use crate::postgres::basebackup::{parse_positions, parse_progress};
-use crate::postgres::binaries::Version;
-use crate::postgres::{activity, rewind};
+use quorate_postgres::aside::{Aside, utc_stamp};
+use quorate_postgres::basebackup::{parse_positions, parse_progress};
+use quorate_postgres::binaries::Version;
+use quorate_postgres::{activity, rewind};
+use quorate_types::WallMillis;
 
 /// The text, taken for each of them. Its first line stands for a second file where one is needed.
 pub fn run(bytes: &[u8]) {

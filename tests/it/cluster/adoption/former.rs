@@ -8,10 +8,11 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Instant;
 
+use quorate_harness::config::put;
+use quorate_harness::{APP_PASSWORD, APP_USER, Cluster, HEAL, Mode, Node, until};
+
 use super::old::{Old, path, postgres};
 use super::{adopting, dry_run, goods};
-use crate::support::config::put;
-use crate::support::{APP_PASSWORD, APP_USER, Cluster, HEAL, Mode, Node, until};
 
 /// Writes a file as PostgreSQL's user has it.
 fn give(dir: &Path, name: &str, text: &str) {

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::support::{Cluster, Node, postgres_program};
+use quorate_harness::{Cluster, Node, postgres_program};
 
 const INSTALL: &str = "pg_createcluster, of the package postgresql-common";
 /// How names of test clusters begin.

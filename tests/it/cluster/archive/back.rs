@@ -3,8 +3,9 @@
 use std::path::Path;
 use std::process::Command;
 
+use quorate_harness::{Cluster, HEAL, Mode, Node, Options, restored, until};
+
 use super::store::Store;
-use crate::support::{Cluster, HEAL, Mode, Node, Options, restored, until};
 
 /// The commands of a section, block by block, each with its first line: where they are to be run.
 pub(super) fn blocks<'a>(manual: &'a str, heading: &str) -> Vec<(&'a str, Vec<&'a str>)> {

@@ -2,12 +2,12 @@
 
 use std::path::Path;
 
+use quorate_harness::{
+    Cluster, HEAL, Options, SUPERUSER_PASSWORD, hactl_bin, postgres_program, restored, until,
+};
 use serde_json::Value;
 
 use super::back::{blocks, manual};
-use crate::support::{
-    Cluster, HEAL, Options, SUPERUSER_PASSWORD, hactl_bin, postgres_program, restored, until,
-};
 
 /// Runs a script where no node's files exist, and returns its output.
 fn shell(script: &str) -> String {

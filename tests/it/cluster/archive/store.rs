@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::support::{Cluster, HEAL, Outcome, postgres_program, restored, until, until_seen};
+use quorate_harness::{Cluster, HEAL, Outcome, postgres_program, restored, until, until_seen};
 
 /// Runs a program of PostgreSQL as its user; what it prints.
 fn postgres(program: &str, arguments: &[&str]) -> Result<String, String> {

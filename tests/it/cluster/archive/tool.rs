@@ -1,7 +1,8 @@
 //! pgBackRest beside a cluster: it archives, takes the base backup, and gives a member its data.
 
+use quorate_harness::{Cluster, HEAL, Options, SUPERUSER_PASSWORD, put, until};
+
 use super::store::Store;
-use crate::support::{Cluster, HEAL, Options, SUPERUSER_PASSWORD, put, until};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn pgbackrest_takes_the_backups_and_makes_a_member() {

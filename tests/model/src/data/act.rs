@@ -3,17 +3,17 @@
 //! A step is whole where the points between its parts are reached in other ways too: a crash after
 //! the record was written and before the effect is a step that a crash follows.
 
+use quorate_domain::flushed::has_regressed;
+use quorate_domain::mutant::{Mutant, without};
+use quorate_domain::place::Reached;
+use quorate_types::Lsn;
+
 use super::asked::Step;
 use super::bounds::Twist;
 use super::log::Log;
-use super::oracle;
 use super::state::{Mark, Run, Sender, State};
-use super::tables;
 use super::world::{Label, Next, can_stream, connect_if_possible};
-use crate::domain::flushed::has_regressed;
-use crate::domain::mutant::{Mutant, without};
-use crate::domain::place::Reached;
-use crate::domain::types::Lsn;
+use super::{oracle, tables};
 
 /// Carries a step out.
 pub fn act(next: &mut Next<'_>, i: usize, step: &Step) {

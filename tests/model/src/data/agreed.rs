@@ -4,19 +4,20 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use quorate_domain::apply::{Position, apply};
+use quorate_domain::command::{Basis, Change, Command, Grant, Reply};
+use quorate_domain::invariants;
+use quorate_domain::observation::Sealed;
+use quorate_domain::state::{
+    CloseReason, ClusterSpec, ControlState, Outcome, Stage, SynchronousMode, Tags, Tenure,
+};
+use quorate_domain::sync::SyncConfig;
+use quorate_types::{Epoch, MemberName, NodeName, WallMillis};
+
 use super::bounds::{Choice, MEMBERS_MAX};
 use super::log::Log;
 use super::state::Id;
 use super::tables::{SYSTEM, TERM, Tables, cluster_name, epoch, small};
-use crate::domain::apply::{Position, apply};
-use crate::domain::command::{Basis, Change, Command, Grant, Reply};
-use crate::domain::invariants;
-use crate::domain::observation::Sealed;
-use crate::domain::state::{
-    CloseReason, ClusterSpec, ControlState, Outcome, Stage, SynchronousMode, Tags, Tenure,
-};
-use crate::domain::sync::SyncConfig;
-use crate::domain::types::{Epoch, MemberName, NodeName, WallMillis};
 
 /// A proposal that was accepted.
 #[derive(Debug, Clone)]

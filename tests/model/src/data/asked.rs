@@ -1,15 +1,16 @@
 //! What a member does next: production's `reconcile`, asked with what production's types say of the
 //! member.
 
+use quorate_domain::desired::{Desired, FollowDuty};
+use quorate_domain::lease::HolderLease;
+use quorate_domain::observation::{Confirmed, Data};
+use quorate_domain::reconcile::{Action, Local, Process, reconcile};
+use quorate_domain::record::{DataMark, MemberRecord};
+use quorate_types::BootTime;
+
 use super::log::Log;
 use super::state::{Id, Mark, Member, Run};
 use super::tables::{SYSTEM, Tables, cluster_name, epoch, guard_id, small};
-use crate::domain::desired::{Desired, FollowDuty};
-use crate::domain::lease::HolderLease;
-use crate::domain::observation::{Confirmed, Data};
-use crate::domain::reconcile::{Action, Local, Process, reconcile};
-use crate::domain::record::{DataMark, MemberRecord};
-use crate::domain::types::BootTime;
 
 /// What a member does next, by the production's word.
 #[derive(Debug, Clone, PartialEq)]

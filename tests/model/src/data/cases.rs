@@ -3,9 +3,10 @@
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use quorate_domain::mutant::{self, Mutant};
+
 use super::bounds::{Bounds, Choice, Twist};
 use super::explore::{Case, Search};
-use crate::domain::mutant::{self, Mutant};
 use crate::report::{self, Expected, Outcome, Scale};
 
 /// Three members that wait for one, no faults but those of clocks and messages: an epoch may be

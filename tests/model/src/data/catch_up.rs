@@ -3,9 +3,10 @@
 //! The leader's order is left out: any member may catch up from any other, for whatever reason. That
 //! covers every failed promotion, readiness check and full disk that could cause an order.
 
+use quorate_domain::catch_up::is_possible;
+
 use super::state::{Mark, Run, State};
 use super::world::{Label, Next};
-use crate::domain::catch_up::is_possible;
 
 /// Member `i` fetches some or all of the WAL that it lacks. The leader may or may not hear of it.
 pub fn catch_up(next: &mut Next<'_>, i: usize) {

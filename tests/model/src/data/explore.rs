@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Instant;
 
+use quorate_domain::mutant::Mutant;
 use stateright::{Checker, HasDiscoveries, Model, Property};
 
 use super::bounds::Bounds;
 use super::state::{Bad, State};
 use super::world::{Label, World};
-use crate::domain::mutant::Mutant;
 use crate::report::{Expected, Found, Outcome};
 
 /// A step together with the state that it leads to.

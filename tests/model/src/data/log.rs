@@ -4,8 +4,8 @@
 
 use std::fmt;
 
-use crate::domain::lineage::{Entry, Lineage};
-use crate::domain::types::{Epoch, Lsn};
+use quorate_domain::lineage::{Entry, Lineage};
+use quorate_types::{Epoch, Lsn};
 
 /// The log of one member: byte `i` is record `i`, and no record is zero.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]

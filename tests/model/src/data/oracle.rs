@@ -1,10 +1,11 @@
 //! What was promised to clients, and whether it is kept; and the one form of each state.
 
+use quorate_domain::mutant::{Mutant, without};
+
 use super::bounds::Bounds;
 use super::log::Log;
 use super::state::{Bad, Run, Sender, State};
 use super::tables::Tables;
-use crate::domain::mutant::{Mutant, without};
 
 /// Whether `standby` is connected to `primary` and takes its WAL.
 pub fn streams(s: &State, standby: usize, primary: usize) -> bool {

@@ -6,16 +6,17 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use quorate_domain::desired::{Desired, desired};
+use quorate_domain::observation::Sealed;
+use quorate_domain::state::{CloseReason, ControlState, Stage};
+use quorate_domain::sync::SyncConfig;
+use quorate_types::{ClusterName, Epoch, GuardId, Lsn, MemberName, SystemId, WallMillis};
+
 use super::agreed::{Proposal, Told};
 use super::asked::Step;
 use super::bounds::{Bounds, MEMBERS_MAX};
 use super::log::Log;
 use super::state::{Id, Member, name};
-use crate::domain::desired::{Desired, desired};
-use crate::domain::observation::Sealed;
-use crate::domain::state::{CloseReason, ControlState, Stage};
-use crate::domain::sync::SyncConfig;
-use crate::domain::types::{ClusterName, Epoch, GuardId, Lsn, MemberName, SystemId, WallMillis};
 
 /// The Raft term of everything: leases are another model's matter.
 pub(super) const TERM: u64 = 1;

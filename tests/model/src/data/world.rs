@@ -4,16 +4,16 @@
 use std::fmt;
 use std::sync::{Arc, Mutex};
 
-use super::act;
+use quorate_domain::lineage::Relation;
+use quorate_domain::mutant::{Mutant, without};
+use quorate_types::{Epoch, Lsn};
+
 use super::agreed::{Kind, Told};
 use super::bounds::{Bounds, Choice, MEMBERS_MAX, Twist};
 use super::log::Log;
-use super::oracle;
 use super::state::{Bad, Mark, Member, Run, Sender, State, name};
 use super::tables::{Cluster, Tables};
-use crate::domain::lineage::Relation;
-use crate::domain::mutant::{Mutant, without};
-use crate::domain::types::{Epoch, Lsn};
+use super::{act, oracle};
 
 /// What happened, for a reader.
 #[derive(Clone, PartialEq)]

@@ -8,8 +8,8 @@
 
 use std::time::Duration;
 
-use crate::domain::lease::{HolderLease, Timing};
-use crate::domain::types::{BootTime, Epoch};
+use quorate_domain::lease::{HolderLease, Timing};
+use quorate_types::{BootTime, Epoch};
 
 /// Ticks of true time since something happened. It stops growing where more makes no difference.
 pub type Age = u8;

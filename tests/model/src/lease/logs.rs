@@ -5,22 +5,19 @@
 
 use std::sync::{Mutex, OnceLock, PoisonError, RwLock};
 
-use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
-
-use crate::domain::apply::{Position, apply};
-use crate::domain::command::{Basis, Change, Command, Grant};
-use crate::domain::desired::{Desired, desired};
-use crate::domain::invariants;
-use crate::domain::lease::Timing;
-use crate::domain::observation::Sealed;
-use crate::domain::state::{
+use quorate_domain::apply::{Position, apply};
+use quorate_domain::command::{Basis, Change, Command, Grant};
+use quorate_domain::desired::{Desired, desired};
+use quorate_domain::invariants;
+use quorate_domain::lease::Timing;
+use quorate_domain::observation::Sealed;
+use quorate_domain::state::{
     CloseReason, ClusterSpec, ClusterState, ControlState, SynchronousMode, Tags,
 };
-use crate::domain::sync::SyncConfig;
-use crate::domain::types::{
-    ClusterName, Epoch, GuardId, Lsn, MemberName, NodeName, SystemId, WallMillis,
-};
+use quorate_domain::sync::SyncConfig;
+use quorate_types::{ClusterName, Epoch, GuardId, Lsn, MemberName, NodeName, SystemId, WallMillis};
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
 
 /// Number of a log.
 pub type LogId = u16;

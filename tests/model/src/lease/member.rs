@@ -1,17 +1,18 @@
 //! A member: what its processes do, what its agent does, by the production `reconcile`, record and
 //! lease.
 
+use quorate_domain::lease::HolderLease;
+use quorate_domain::observation::{Data, Sealed};
+use quorate_domain::reconcile::{self, Local, Process, reconcile};
+use quorate_domain::record::MemberRecord;
+use quorate_types::{Epoch, SystemId};
+
 use super::clocks::Age;
 use super::logs::{LogId, UNKNOWN, guard_id, member_name};
 use super::memo::Memo;
 use super::planner::{lineage, position};
 use super::state::{Claim, Member, Phase, Proc, Record, Renewal, State, Tree};
 use super::{Action, Lease, Rule};
-use crate::domain::lease::HolderLease;
-use crate::domain::observation::{Data, Sealed};
-use crate::domain::reconcile::{self, Local, Process, reconcile};
-use crate::domain::record::MemberRecord;
-use crate::domain::types::{Epoch, SystemId};
 
 /// All that a step of the agent depends on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

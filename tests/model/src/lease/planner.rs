@@ -1,5 +1,13 @@
 //! The leader's decisions, by the production planner and ledger.
 
+use quorate_domain::command::{Basis, Change};
+use quorate_domain::lease::{LeaderLedger, Ticket};
+use quorate_domain::lineage::Lineage;
+use quorate_domain::observation::{
+    Condition, Data, Fencing, Observations, Report, Sequence, StandbyView,
+};
+use quorate_domain::plan::plan;
+use quorate_types::{BootTime, Epoch, GuardId, Lsn, SystemId, WallMillis};
 use serde_json::json;
 
 use super::clocks::Age;
@@ -7,14 +15,6 @@ use super::logs::{Cmd, LogId, cluster, evidence, from_json, guard_id, member_nam
 use super::memo::Memo;
 use super::state::{Ledger, MEMBERS_MAX, Phase, Proc, State};
 use super::{Action, Lease, Rule};
-use crate::domain::command::{Basis, Change};
-use crate::domain::lease::{LeaderLedger, Ticket};
-use crate::domain::lineage::Lineage;
-use crate::domain::observation::{
-    Condition, Data, Fencing, Observations, Report, Sequence, StandbyView,
-};
-use crate::domain::plan::plan;
-use crate::domain::types::{BootTime, Epoch, GuardId, Lsn, SystemId, WallMillis};
 
 /// All that one pass of the planner depends on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

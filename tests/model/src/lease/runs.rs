@@ -2,11 +2,11 @@
 
 use std::time::Instant;
 
+use quorate_domain::mutant::{self, Mutant};
 use stateright::{Checker, HasDiscoveries, Model};
 
 use super::told::Told;
 use super::{Bounds, Lease, Rule, Start};
-use crate::domain::mutant::{self, Mutant};
 use crate::report::{self, Expected, Found, Outcome, Scale};
 
 /// Most steps that one exploration looks at: several lead to each state.

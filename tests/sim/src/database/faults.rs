@@ -6,13 +6,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use quorate_types::{BootTime, MemberName};
 use quorate_world::pg::{DataDir, Disk, Mode, Span, Status, Stopped};
 use quorate_world::schedule::{Kind, Processes, Topology, Who, Wipe};
 
 use super::files::Files;
 use super::machine::{Inner, Machine};
 use super::settings::member_of;
-use crate::domain::types::{BootTime, MemberName};
 
 /// Faults that go on, by their place in the plan.
 #[derive(Debug, Default)]

@@ -7,15 +7,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use quorate_agent::driver::{Error, RunState};
+use quorate_domain::mutant::{Mutant, without};
+use quorate_domain::record::MemberRecord;
+use quorate_types::space::Aside;
+use quorate_types::{Epoch, GuardId};
 use quorate_world::exec;
 
 use super::machine::Machine;
 use crate::Rt;
-use crate::agent::driver::{Error, RunState};
-use crate::domain::mutant::{Mutant, without};
-use crate::domain::record::MemberRecord;
-use crate::domain::space::Aside;
-use crate::domain::types::{Epoch, GuardId};
 use crate::raft::AsyncRuntime as _;
 
 /// When the kernel writes what nobody has synced: `dirty_expire_centisecs` at most.

@@ -3,6 +3,10 @@
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use quorate_agent::driver::{Asked, Unready};
+use quorate_agent::steps::{Checkpoints, Postmaster, Readying, Sight, ready, stop};
+use quorate_types::MemberName;
+use quorate_types::shown::Walsender;
 use quorate_world::pg::{Mode, State};
 use quorate_world::schedule::Event;
 
@@ -11,10 +15,6 @@ use super::machine::{Machine, timed_out};
 use super::server::Session;
 use super::settings::member_of;
 use super::{Result, SimDatabase};
-use crate::agent::driver::{Asked, Unready};
-use crate::agent::steps::{Checkpoints, Postmaster, Readying, Sight, ready, stop};
-use crate::domain::types::MemberName;
-use crate::postgres::shown::Walsender;
 use crate::raft::AsyncRuntime as _;
 use crate::{Rt, SimClock};
 

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use quorate_types::{BootTime, MemberName};
 use quorate_world::exec;
 use quorate_world::pg::stream::{Hello, Start, Wire};
 use quorate_world::pg::{Conn, Server};
@@ -9,7 +10,6 @@ use quorate_world::pg::{Conn, Server};
 use super::machine::Machine;
 use super::settings::name_of;
 use crate::Rt;
-use crate::domain::types::{BootTime, MemberName};
 use crate::raft::AsyncRuntime as _;
 
 /// How often the clone reconnects or acknowledges.

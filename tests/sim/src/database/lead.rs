@@ -2,17 +2,17 @@
 
 use std::time::Duration;
 
+use quorate_agent::driver::Error;
+use quorate_agent::steps::{confirm, open, promote};
+use quorate_domain::lineage::Lineage;
+use quorate_domain::sync::SyncConfig;
+use quorate_types::{Epoch, Lsn};
 use quorate_world::pg::{Outcome, Pid, Refused, Server};
 
 use super::SimDatabase;
 use super::machine::{Machine, STATEMENT, refused, timed_out};
 use super::server::Session;
 use crate::Rt;
-use crate::agent::driver::Error;
-use crate::agent::steps::{confirm, open, promote};
-use crate::domain::lineage::Lineage;
-use crate::domain::sync::SyncConfig;
-use crate::domain::types::{Epoch, Lsn};
 use crate::raft::AsyncRuntime as _;
 
 impl SimDatabase {

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_host::runtime;
 use quorate_world::exec::{self, ScopeId};
 use quorate_world::net::{self, Connection, Incoming};
 use quorate_world::pg::stream::{Hello, Wire};
@@ -15,7 +16,6 @@ use tokio::sync::Notify;
 
 use super::machine::{Inner, Machine, REPLICATION};
 use super::registry::{Registry, Way};
-use crate::runtime;
 
 /// How long a connection is tried: longer than who dials waits for it.
 const CONNECT: Duration = Duration::from_secs(3);

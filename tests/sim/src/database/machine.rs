@@ -9,6 +9,9 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use quorate_agent::driver::Error;
+use quorate_host::{runtime, watch};
+use quorate_types::{BootTime, MemberName};
 use quorate_world::exec::{self, MachineId, ScopeId};
 use quorate_world::net;
 use quorate_world::pg::guard::Host;
@@ -25,12 +28,10 @@ use super::files::Files;
 use super::links::Links;
 use super::registry::Registry;
 use super::remote;
-use crate::agent::driver::Error;
-use crate::domain::types::{BootTime, MemberName};
+use crate::Rt;
 use crate::node::Place;
 use crate::raft::AsyncRuntime as _;
 use crate::world::Observer;
-use crate::{Rt, runtime, watch};
 
 /// How long PostgreSQL's work takes on a simulated machine: what was measured on a real one.
 pub const PACE: Pace = Pace {
@@ -169,7 +170,7 @@ impl Machine {
     }
 
     /// Its CLOCK_MONOTONIC.
-    pub(super) fn awake_for(&self) -> crate::agent::steps::Awake {
+    pub(super) fn awake_for(&self) -> quorate_agent::steps::Awake {
         Duration::from_nanos(exec::monotonic(self.0.id))
     }
 

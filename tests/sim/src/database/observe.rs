@@ -3,6 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use quorate_agent::driver::{Error, Seen};
+use quorate_agent::steps::Walsenders;
+use quorate_agent::steps::following::lacks_wal;
+use quorate_domain::health::{Activity, Answer, Question, Vitals};
+use quorate_domain::observation::StandbyProgress;
+use quorate_types::Lsn;
 use quorate_world::pg::sender::SenderState;
 use quorate_world::pg::{Refused, Server, Status};
 
@@ -10,12 +16,6 @@ use super::SimDatabase;
 use super::machine::STATEMENT;
 use super::settings::member_of;
 use crate::Rt;
-use crate::agent::driver::{Error, Seen};
-use crate::agent::steps::Walsenders;
-use crate::agent::steps::following::lacks_wal;
-use crate::domain::health::{Activity, Answer, Question, Vitals};
-use crate::domain::observation::StandbyProgress;
-use crate::domain::types::Lsn;
 use crate::raft::AsyncRuntime as _;
 
 impl SimDatabase {

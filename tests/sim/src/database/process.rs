@@ -2,6 +2,11 @@
 
 use std::time::Duration;
 
+use quorate_agent::driver::{Attached, Emptiness, Error, StartMode, Started, Tree};
+use quorate_agent::steps::following::Following;
+use quorate_domain::observation::Fencing;
+use quorate_host::runtime;
+use quorate_types::{BootTime, GuardId, Timeline};
 use quorate_world::exec;
 use quorate_world::pg::DataDir;
 use quorate_world::pg::guard::Refusal;
@@ -9,12 +14,8 @@ use quorate_world::pg::guard::Refusal;
 use super::machine::{Inner, Machine, TreeNews, timed_out};
 use super::settings::Role;
 use super::{Memory, SimDatabase};
-use crate::agent::driver::{Attached, Emptiness, Error, StartMode, Started, Tree};
-use crate::agent::steps::following::Following;
-use crate::domain::observation::Fencing;
-use crate::domain::types::{BootTime, GuardId, Timeline};
+use crate::Rt;
 use crate::raft::AsyncRuntime as _;
-use crate::{Rt, runtime};
 
 /// Longest wait for the proof that a tree is empty.
 const PROOF: Duration = Duration::from_secs(10);

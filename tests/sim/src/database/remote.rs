@@ -6,6 +6,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_agent::driver::Error;
+use quorate_agent::steps::Awake;
+use quorate_agent::steps::following::Following;
+use quorate_agent::steps::source::Asker;
+use quorate_types::shown::{Place, Standing, Writes};
+use quorate_types::{BootTime, Lsn, SystemId, Timeline};
 use quorate_world::exec::{MachineId, ScopeId};
 use quorate_world::net::{self, Failure};
 use quorate_world::pg::tools::{Backup, Source};
@@ -14,12 +20,6 @@ use serde::{Deserialize, Serialize};
 
 use super::SimDatabase;
 use super::machine::{Inner, Machine, QUESTIONS, refused, timed_out};
-use crate::agent::driver::Error;
-use crate::agent::steps::Awake;
-use crate::agent::steps::following::Following;
-use crate::agent::steps::source::Asker;
-use crate::domain::types::{BootTime, Lsn, SystemId, Timeline};
-use crate::postgres::shown::{Place, Standing, Writes};
 
 /// What can be asked.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,6 +3,14 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use quorate_agent::driver::{Error, Examined, Progress, Rewound};
+use quorate_agent::steps::following::Following;
+use quorate_agent::steps::source::{self, QUESTION};
+use quorate_domain::desired::FollowDuty;
+use quorate_domain::observation::Data;
+use quorate_domain::record::DataMark;
+use quorate_types::space::Aside;
+use quorate_types::{Epoch, Lsn, SystemId, Timeline};
 use quorate_world::exec;
 use quorate_world::pg::tools::{self, Rewound as Outcome};
 use quorate_world::pg::{DataDir, State};
@@ -14,14 +22,6 @@ use super::remote::Remote;
 use super::seal::lineage_of;
 use super::settings::Role;
 use crate::Rt;
-use crate::agent::driver::{Error, Examined, Progress, Rewound};
-use crate::agent::steps::following::Following;
-use crate::agent::steps::source::{self, QUESTION};
-use crate::domain::desired::FollowDuty;
-use crate::domain::observation::Data;
-use crate::domain::record::DataMark;
-use crate::domain::space::Aside;
-use crate::domain::types::{Epoch, Lsn, SystemId, Timeline};
 
 /// How long a part of a copy may be lost on the way: `tcp_user_timeout`.
 const PART: Duration = Duration::from_secs(20);

@@ -1,15 +1,15 @@
 //! Sealing the running standby, and where the epochs of a log begin.
 
+use quorate_agent::driver::{Error, Position};
+use quorate_agent::steps;
+use quorate_domain::lineage::{Entry, Lineage};
+use quorate_types::{Epoch, Lsn, Timeline};
 use quorate_world::pg::{DataDir, History};
 use quorate_world::schedule::Event;
 
 use super::SimDatabase;
 use super::server::Session;
 use crate::Rt;
-use crate::agent::driver::{Error, Position};
-use crate::agent::steps;
-use crate::domain::lineage::{Entry, Lineage};
-use crate::domain::types::{Epoch, Lsn, Timeline};
 
 /// The lineage of a timeline, from its history.
 pub(super) fn lineage(history: &History) -> Lineage {

@@ -6,6 +6,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use quorate_agent::driver::Error;
+use quorate_agent::steps::{self, InForce, Walsenders};
+use quorate_domain::lineage::Lineage;
+use quorate_domain::sync::SyncConfig;
+use quorate_types::shown::{PrimaryStatus, Slot, StandbyStatus, Walsender};
+use quorate_types::{BootTime, Epoch, GuardId, Lsn, MemberName, Timeline};
 use quorate_world::pg::sender::SenderState;
 use quorate_world::pg::{DataDir, History, Pid, Refused, Server, Status};
 
@@ -13,12 +19,6 @@ use super::SimDatabase;
 use super::machine::{Machine, refused};
 use super::seal::lineage_of;
 use super::settings::{Role, SEALED_RETRY, name_of, setting_of};
-use crate::agent::driver::Error;
-use crate::agent::steps::{self, InForce, Walsenders};
-use crate::domain::lineage::Lineage;
-use crate::domain::sync::SyncConfig;
-use crate::domain::types::{BootTime, Epoch, GuardId, Lsn, MemberName, Timeline};
-use crate::postgres::shown::{PrimaryStatus, Slot, StandbyStatus, Walsender};
 
 type Result<T> = std::result::Result<T, Error>;
 

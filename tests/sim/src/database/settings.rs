@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
+use quorate_agent::driver::Error;
+use quorate_domain::desired::FollowDuty;
+use quorate_domain::mutant::{Mutant, without};
+use quorate_domain::sync::SyncConfig;
+use quorate_types::{Epoch, MemberName};
 use quorate_world::pg::{Server, Settings, SyncNames, Upstream};
 
 use super::SimDatabase;
 use super::machine::timed_out;
-use crate::agent::driver::Error;
-use crate::domain::desired::FollowDuty;
-use crate::domain::mutant::{Mutant, without};
-use crate::domain::sync::SyncConfig;
-use crate::domain::types::{Epoch, MemberName};
 
 /// How long a reload may take to be seen by new sessions.
 const RELOAD: Duration = Duration::from_secs(2);

@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
+use quorate_agent::driver::{CopySpace, Error, Survey, Upkeep, UpkeepDuty};
+use quorate_agent::steps::Server as _;
+use quorate_agent::steps::slots::{self, Slots, Watch};
+use quorate_domain::alarm::NoticeCode;
+use quorate_types::space::{Disks, Space};
+use quorate_types::{Lsn, MemberName};
 use quorate_world::pg::{Refused, Server};
 
 use super::SimDatabase;
 use super::server::Session;
-use crate::agent::driver::{CopySpace, Error, Survey, Upkeep, UpkeepDuty};
-use crate::agent::steps::Server as _;
-use crate::agent::steps::slots::{self, Slots, Watch};
-use crate::domain::alarm::NoticeCode;
-use crate::domain::space::{Disks, Space};
-use crate::domain::types::{Lsn, MemberName};
 
 /// Room on a simulated disk.
 const TOTAL_BYTES: u64 = 100 << 30;

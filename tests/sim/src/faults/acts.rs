@@ -5,17 +5,17 @@
 
 use std::time::Duration;
 
+use quorate_controller::Consensus as _;
+use quorate_types::MemberName;
 use quorate_world::exec;
 use quorate_world::schedule::{self, Act, Topology};
 use tokio::sync::oneshot;
 
 use super::Faults;
-use crate::SimClock;
-use crate::domain::types::MemberName;
-use crate::node;
 use crate::node::daemon::Signal;
 use crate::operator::{self, Outcome, Request};
 use crate::world::cluster_name;
+use crate::{SimClock, node};
 
 /// How long an operator waits before asking again.
 const AGAIN: Duration = Duration::from_millis(500);

@@ -2,9 +2,9 @@
 //!
 //! Owns the reading of agreed states for faults that hit a role, or wait for an event.
 
+use quorate_domain::state::{ClusterState, Stage};
 use quorate_world::schedule::{Event, Kind, Node, Roles, Topology, Who};
 
-use crate::domain::state::{ClusterState, Stage};
 use crate::world::{Seen, cluster_name};
 
 /// Who has which role now. `members` and `controllers` are those of the plan.

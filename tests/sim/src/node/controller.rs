@@ -8,16 +8,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::clock::Clock as _;
-use crate::controller::{self, Memory};
+use quorate_controller::Consensus as _;
+use quorate_controller::Memory;
+use quorate_domain::alarm::{Alarm, AlarmCode};
+use quorate_host::clock::Clock as _;
+use quorate_host::runtime::{Boxed, first_of};
+use quorate_host::watch;
+
 use crate::disk::{Disk, Engine};
-use crate::domain::alarm::{Alarm, AlarmCode};
 use crate::node::alarms::NodeAlarms;
 use crate::node::front::{Fronts, Part};
 use crate::raft::{self, Agreement, AsyncRuntime as _, Handle, Seat};
-use crate::runtime::{Boxed, first_of};
 use crate::transport::Wire;
-use crate::watch;
 use crate::world::Observer;
 use crate::{Rt, SimClock};
 
@@ -34,7 +36,7 @@ const LET_GO_POLL: Duration = Duration::from_millis(20);
 pub enum Error {
     /// The store cannot be opened.
     #[error(transparent)]
-    Store(#[from] raft::kv::Error),
+    Store(#[from] quorate_raft::kv::Error),
     /// Raft does not start, or the group refuses this node.
     #[error(transparent)]
     Raft(#[from] raft::StartError),
@@ -73,8 +75,8 @@ impl Error {
     fn is_damage(&self) -> bool {
         matches!(
             self,
-            Error::Store(raft::kv::Error::Corrupt { .. })
-                | Error::Raft(raft::StartError::Store(raft::kv::Error::Corrupt { .. }))
+            Error::Store(quorate_raft::kv::Error::Corrupt { .. })
+                | Error::Raft(raft::StartError::Store(quorate_raft::kv::Error::Corrupt { .. }))
         )
     }
 }
@@ -167,7 +169,7 @@ impl Controller {
             Box::pin(async {
                 ended(self.ending.clone()).await;
                 None
-            }) as Boxed<'_, Option<Result<Arc<Engine>, raft::kv::Error>>>,
+            }) as Boxed<'_, Option<Result<Arc<Engine>, quorate_raft::kv::Error>>>,
             Box::pin(async { Some(self.disk.open().await) }),
         ]);
         let engine = match opened.await {
@@ -192,7 +194,7 @@ impl Controller {
         };
         if let Some(raft) = &raft {
             if error.is_none() {
-                controller::leave_leadership(raft).await;
+                quorate_controller::leave_leadership(raft).await;
             }
             raft.shutdown().await;
         }
@@ -207,11 +209,11 @@ impl Controller {
     /// Plans and changes the nodes, until the core ends, the node does, or it is removed.
     async fn stay(&self, raft: &Handle<Rt>) -> Option<Error> {
         let part = self.fronts.part()?;
-        let options = controller::Options::new(self.node.clone());
+        let options = quorate_controller::Options::new(self.node.clone());
         let clock = self.clock.clone();
         let changing =
-            controller::change_nodes::<Rt, _>(raft.clone(), part.memory.clone(), clock.clone());
-        let planning = controller::run::<Rt, _>(options, raft.clone(), part.memory, clock);
+            quorate_controller::change_nodes(raft.clone(), part.memory.clone(), clock.clone());
+        let planning = quorate_controller::run(options, raft.clone(), part.memory, clock);
         // Aborted once this ends: the sender is dropped then.
         let (_stop, stopped) = watch::channel(false);
         for task in [Box::pin(changing) as Boxed<'_, ()>, Box::pin(planning)] {
@@ -249,7 +251,7 @@ impl Controller {
             Handle::Raft(starting.start().await?)
         };
         let memory = Arc::new(Memory::default());
-        let service = controller::Service::new(raft.clone(), memory.clone(), clock)
+        let service = quorate_controller::Service::new(raft.clone(), memory.clone(), clock)
             .with_forwarding(self.wire.clone());
         self.fronts.take_part(Part { raft: raft.clone(), memory }, service);
         drop(Rt::spawn(self.observer.clone().watch_role(raft.role())));

@@ -4,19 +4,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::agent::driver;
-use crate::agent::{self, Member};
+use quorate_agent::{Member, driver};
+use quorate_agent_rpc::Client;
+use quorate_domain::alarm::Alarm;
+use quorate_host::runtime::{Boxed, first_of};
+use quorate_host::watch;
+use quorate_types::NodeName;
+
 use crate::database::Databases;
-use crate::domain::alarm::Alarm;
-use crate::domain::types::NodeName;
 use crate::node::Place;
 use crate::node::controller::{self, Controller};
 use crate::node::front::Fronts;
 use crate::raft::AsyncRuntime as _;
-use crate::runtime::{Boxed, first_of};
-use crate::session::Client;
 use crate::transport::Wire;
-use crate::watch;
 use crate::{Rt, SimClock};
 
 // As in production, see `src/node.rs`.
@@ -94,7 +94,7 @@ impl Daemon {
         let (stop, stopping) = watch::channel(false);
         let (mut agent, leads) = match self.start_agent(stopping).await? {
             Some((handle, leads)) => (Some(handle), leads),
-            None => (None, Arc::new(|| false) as agent::Leads),
+            None => (None, Arc::new(|| false) as quorate_agent::Leads),
         };
         let controller = self.controller.take();
         let mut controller = controller.map(|controller| {
@@ -184,7 +184,7 @@ impl Daemon {
     async fn start_agent(
         &self,
         stopping: watch::Receiver<bool>,
-    ) -> Result<Option<(Task<()>, agent::Leads)>, Failed> {
+    ) -> Result<Option<(Task<()>, quorate_agent::Leads)>, Failed> {
         if self.members.is_empty() {
             return Ok(None);
         }
@@ -197,17 +197,18 @@ impl Daemon {
             members.push((member.clone(), database));
         }
         let client = Client::new(Arc::new(self.wire.clone()), self.controllers.clone());
-        let options = agent::Options {
+        let options = quorate_agent::Options {
+            checks_readiness: false,
             node: self.node.clone(),
             report_every: self.report_every,
             hung_after: HUNG_AFTER,
             notice: Duration::ZERO,
             node_alarms: self.alarms.clone(),
         };
-        let agent = agent::Agent::new(options, members, self.clock.clone());
+        let agent = quorate_agent::Agent::new(options, members, self.clock.clone());
         let leads = agent.leads();
         self.fronts.promise(agent.promises());
-        let running = agent::run::<Rt, _, _, _>(agent, client, stopping);
+        let running = quorate_agent::run::<Rt, _, _, _>(agent, client, stopping);
         Ok(Some((Rt::spawn(running), leads)))
     }
 }

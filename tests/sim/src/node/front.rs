@@ -5,9 +5,9 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use crate::controller::{self, Memory};
+use quorate_controller::Memory;
+
 use crate::raft::{self, Handle};
-use crate::session;
 use crate::{Rt, SimClock};
 
 /// The part that a controller takes in the group, from a start of its store on.
@@ -22,7 +22,7 @@ pub struct Part {
 #[derive(Default)]
 struct Inner {
     peers: Option<raft::Service<Rt>>,
-    agents: Option<controller::Service<Rt, SimClock>>,
+    agents: Option<quorate_controller::Service<Handle<Rt>, SimClock>>,
     part: Option<Part>,
 }
 
@@ -31,7 +31,7 @@ struct Inner {
 pub struct Fronts {
     controller: Arc<Mutex<Inner>>,
     // The agent's own answers need no controller, and outlive its failures.
-    promises: Arc<Mutex<Option<session::Promises>>>,
+    promises: Arc<Mutex<Option<quorate_agent_rpc::Promises>>>,
 }
 
 /// No service answers.
@@ -49,14 +49,14 @@ impl Fronts {
     }
 
     /// From now on agents are answered too.
-    pub fn take_part(&self, part: Part, agents: controller::Service<Rt, SimClock>) {
+    pub fn take_part(&self, part: Part, agents: quorate_controller::Service<Handle<Rt>, SimClock>) {
         let mut inner = self.lock();
         inner.part = Some(part);
         inner.agents = Some(agents);
     }
 
     /// From now on the node's agent answers others.
-    pub fn promise(&self, promises: session::Promises) {
+    pub fn promise(&self, promises: quorate_agent_rpc::Promises) {
         *self.promises.lock().unwrap_or_else(PoisonError::into_inner) = Some(promises);
     }
 
@@ -83,12 +83,16 @@ impl Fronts {
     ///
     /// # Errors
     /// The controller takes no part now, or its answer could not be written.
-    pub async fn agent(&self, method: session::Method, body: &[u8]) -> Result<Vec<u8>, Absent> {
-        if method == session::Method::Promise {
+    pub async fn agent(
+        &self,
+        method: quorate_agent_rpc::Method,
+        body: &[u8],
+    ) -> Result<Vec<u8>, Absent> {
+        if method == quorate_agent_rpc::Method::Promise {
             let promises = self.promises.lock().unwrap_or_else(PoisonError::into_inner).clone();
-            let question = session::wire::decode(body).map_err(|_| Absent)?;
+            let question = quorate_agent_rpc::wire::decode(body).map_err(|_| Absent)?;
             let reply = promises.ok_or(Absent)?(&question);
-            return session::wire::encode(&reply).map_err(|_| Absent);
+            return quorate_agent_rpc::wire::encode(&reply).map_err(|_| Absent);
         }
         let service = self.lock().agents.clone().ok_or(Absent)?;
         service.handle(method, body).await.map_err(|_| Absent)

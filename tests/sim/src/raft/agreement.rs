@@ -18,17 +18,18 @@ mod entries;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
+use quorate_domain::Reply;
+use quorate_host::clock::Clock as _;
+use quorate_host::watch;
+use quorate_raft::types::Proposal;
+use quorate_raft::wire::StoreId;
+use quorate_raft::{Applied, Fitness, Leader, Peer, Role};
 use quorate_world::exec::{self, MachineClock, MachineId, Nanos, ScopeId, Stream};
 use quorate_world::net;
 use tokio::sync::oneshot;
 
-use crate::clock::Clock as _;
-use crate::consensus::types::Proposal;
-use crate::consensus::wire::StoreId;
-use crate::consensus::{Applied, Fitness, Leader, Peer, Role};
 use crate::disk::Engine;
-use crate::domain::Reply;
-use crate::{transport, watch};
+use crate::transport;
 
 const MS: Nanos = 1_000_000;
 /// Time between two heartbeats.

@@ -7,24 +7,24 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_domain::Reply;
+use quorate_domain::level::Level;
+use quorate_domain::mutant::{Mutant, without};
+use quorate_domain::nodes::{Group, LAG_ENTRIES_MAX, Step};
+use quorate_host::watch;
+use quorate_raft::kv::{Batch, Error, KvEngine as _};
+use quorate_raft::types::Proposal;
+use quorate_raft::{
+    Applied, AsyncRuntime as _, BarrierError, FatalReason, Fitness, FormationError, Leader,
+    MembershipError, Metrics, Options, Peer, ProposeError, Role, StartError, TransferError,
+    identity,
+};
 use quorate_world::exec::Nanos;
 use tokio::sync::oneshot;
 
 use super::agreement::{Agreement, Body, Members, State, Views};
 use crate::Rt;
-use crate::consensus::kv::{Batch, Error, KvEngine as _};
-use crate::consensus::types::Proposal;
-use crate::consensus::{
-    Applied, AsyncRuntime as _, BarrierError, FatalReason, Fitness, FormationError, Leader,
-    MembershipError, Metrics, Options, Peer, ProposeError, Role, StartError, TransferError,
-    identity,
-};
 use crate::disk::Engine;
-use crate::domain::Reply;
-use crate::domain::level::Level;
-use crate::domain::mutant::{Mutant, without};
-use crate::domain::nodes::{Group, LAG_ENTRIES_MAX, Step};
-use crate::watch;
 
 const POLL: Duration = Duration::from_millis(10);
 

@@ -3,9 +3,9 @@
 //! Owns the reading of the cluster's own history, in which every decision is an event. A state can
 //! be passed over (several commands are applied at once), an event cannot.
 
-use crate::domain::event::{AtStake, Event, EventKind};
-use crate::domain::state::{ClusterState, OperationKind, Outcome, Stage};
-use crate::domain::types::Epoch;
+use quorate_domain::event::{AtStake, Event, EventKind};
+use quorate_domain::state::{ClusterState, OperationKind, Outcome, Stage};
+use quorate_types::Epoch;
 use quorate_world::check::Guard;
 
 /// What was counted.

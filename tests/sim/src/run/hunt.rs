@@ -11,14 +11,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use serde::{Deserialize, Serialize};
-
+use quorate_domain::mutant::leave_out;
 use quorate_world::schedule::{self, Plan, Profile};
+use serde::{Deserialize, Serialize};
 
 use super::campaign::guarded;
 use super::failure::kept;
 use super::outcome::Found;
-use crate::domain::mutant::leave_out;
 use crate::mutants::{CASES, Case, FOUND_ELSEWHERE, Needs, World};
 
 /// What a search came to.

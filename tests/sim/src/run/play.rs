@@ -7,19 +7,18 @@
 use std::ops::ControlFlow;
 use std::time::Duration;
 
-use tokio::sync::oneshot::error::TryRecvError;
-
+use quorate_domain::event::EventKind;
 use quorate_world::check::{Final, Health, Judge, Micros, Value};
 use quorate_world::clients::{self, Clients, Notes, Servers};
 use quorate_world::exec::{self, MachineId, ScopeId};
 use quorate_world::schedule::{Node, Plan};
 use quorate_world::timeline::{Class, Story};
+use tokio::sync::oneshot::error::TryRecvError;
 
 use super::control::{Control, words};
 use super::failure::LINES_MAX;
 use super::outcome::{Found, Outcome};
 use crate::database::Databases;
-use crate::domain::event::EventKind;
 use crate::node;
 use crate::world::{Observer, Sim, cluster_name};
 

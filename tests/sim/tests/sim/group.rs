@@ -6,11 +6,12 @@ use std::process::Command as Process;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use quorate_sim::domain::command::{Change, Command};
-use quorate_sim::domain::level::Level;
-use quorate_sim::domain::state::ClusterSpec;
-use quorate_sim::domain::types::{ClusterName, MemberName, WallMillis};
+use quorate_controller::Consensus as _;
+use quorate_domain::command::{Change, Command};
+use quorate_domain::level::Level;
+use quorate_domain::state::ClusterSpec;
 use quorate_sim::world::Sim;
+use quorate_types::{ClusterName, MemberName, WallMillis};
 use quorate_world::exec;
 use quorate_world::schedule::{
     self, Act, Controller, Fault, Kind, Operation, Plan, Profile, Topology, Who, Wipe,

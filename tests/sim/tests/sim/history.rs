@@ -1,12 +1,10 @@
 //! What a run reads in the agreed history.
 
-use quorate_sim::domain::event::{AtStake, Event, EventKind};
-use quorate_sim::domain::state::{
-    ClusterSpec, ClusterState, OperationKind, Outcome, Stage, Tenure,
-};
-use quorate_sim::domain::sync::{SyncConfig, Uncovered};
-use quorate_sim::domain::types::{Epoch, GuardId, Lsn, MemberName, WallMillis};
+use quorate_domain::event::{AtStake, Event, EventKind};
+use quorate_domain::state::{ClusterSpec, ClusterState, OperationKind, Outcome, Stage, Tenure};
+use quorate_domain::sync::{SyncConfig, Uncovered};
 use quorate_sim::run::control::{Control, words};
+use quorate_types::{Epoch, GuardId, Lsn, MemberName, WallMillis};
 use quorate_world::check::Guard;
 
 fn m(name: &str) -> MemberName {

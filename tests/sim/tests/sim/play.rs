@@ -56,7 +56,7 @@ fn plan() -> Plan {
     let mut plan = generate(3, Profile::Calm);
     plan.topology = Topology::of(3);
     plan.settings.spec =
-        quorate_sim::domain::state::ClusterSpec::of((0..3).map(Topology::member_name).collect());
+        quorate_domain::state::ClusterSpec::of((0..3).map(Topology::member_name).collect());
     plan.operations.clear();
     plan.horizon_ms = 30_000;
     let kind = Kind::CrashMachine { node: Who::Holder, torn: false };

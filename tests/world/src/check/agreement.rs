@@ -6,9 +6,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use quorate_domain::invariants;
+use quorate_domain::state::ControlState;
+
 use super::violation::{Micros, Rule, Violation};
-use crate::domain::invariants;
-use crate::domain::state::ControlState;
 use crate::schedule::Node;
 
 /// So many of the latest states are remembered. One that lags further is compared from where it has
@@ -110,11 +111,12 @@ fn difference(a: &ControlState, b: &ControlState) -> String {
 
 #[cfg(test)]
 mod tests {
+    use quorate_domain::apply::{Position, apply};
+    use quorate_domain::command::{Change, Command};
+    use quorate_domain::state::ClusterSpec;
+    use quorate_types::{ClusterName, Epoch, MemberName, WallMillis};
+
     use super::*;
-    use crate::domain::apply::{Position, apply};
-    use crate::domain::command::{Change, Command};
-    use crate::domain::state::ClusterSpec;
-    use crate::domain::types::{ClusterName, Epoch, MemberName, WallMillis};
 
     fn states() -> Vec<Arc<ControlState>> {
         let spec = ClusterSpec::of(vec![MemberName::new("m0").unwrap()]);

@@ -4,13 +4,14 @@
 
 use std::sync::Arc;
 
+use quorate_domain::state::ControlState;
+
 use super::agreement::Agreement;
 use super::finale::{Final, finale};
 use super::promises::{Asked, Counts, Guard, Outcome, Promises, Read, Session};
 use super::rows::Value;
 use super::violation::{Micros, Rule, Violation};
 use super::writers::{Acknowledged, Writers};
-use crate::domain::state::ControlState;
 use crate::schedule::{Failovers, Guarantees, Node};
 
 /// Judges one run. Everything is told in the order of true time.

@@ -394,3 +394,6 @@ impl Promises {
         self.read_rows = self.read_rows.union(&new);
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -189,8 +189,8 @@ impl fmt::Display for Rows {
 
 #[cfg(test)]
 mod tests {
-    use super::super::super::schedule::Rng;
     use super::*;
+    use crate::schedule::Rng;
 
     fn rows(values: &[Value]) -> Rows {
         values.iter().copied().collect()

@@ -1,20 +1,19 @@
 //! The runtime that production code sees.
 
-use std::fmt;
 use std::future::Future;
-use std::io;
 use std::ops::{Add, AddAssign, Sub, SubAssign};
 use std::time::Duration;
+use std::{fmt, io};
 
 use openraft_rt::{AsyncRuntime, OptionalSend};
+use quorate_host::clock::Clock;
+use quorate_types::{BootTime, WallMillis};
 
 use super::channel::{SimMpsc, SimMutex, SimOneshot};
 use super::clock::nanos;
 use super::core::Core;
 use super::watch::SimWatch;
 use super::{Elapsed, JoinError, JoinHandle, MachineId, Sleep, Stream, Timeout, World, api};
-use crate::clock::Clock;
-use crate::domain::types::{BootTime, WallMillis};
 
 /// CLOCK_BOOTTIME of the machine that reads it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

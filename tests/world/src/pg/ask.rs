@@ -3,14 +3,14 @@
 //! Every call does what follows from it at once, as far as that takes no time; the rest is due
 //! later, see [`Server::due`].
 
-use crate::check::Rows;
-use crate::domain::types::{BootTime, Lsn};
+use quorate_types::{BootTime, Lsn};
 
 use super::base::{Conn, Pid, Refused, Ticket};
 use super::conf::{Level, Settings};
 use super::directory::Slot;
 use super::server::{Phase, Server};
 use super::stream::{Hello, Wire};
+use crate::check::Rows;
 
 type Result<T> = std::result::Result<T, Refused>;
 

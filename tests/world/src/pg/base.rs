@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::domain::types::{BootTime, Timeline};
+use quorate_types::{BootTime, Timeline};
 
 use super::stream::{Hello, Wire};
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::domain::types::{BootTime, Lsn, Timeline};
+use quorate_types::{BootTime, Lsn, Timeline};
 
 use super::base::{Outcome, Ticket};
 use super::conf::Settings;

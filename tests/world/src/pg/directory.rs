@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use crate::check::Rows;
-use crate::domain::types::{Lsn, SystemId, Timeline};
+use quorate_types::{Lsn, SystemId, Timeline};
 
 use super::conf::Settings;
 use super::history::{Histories, History};
 use super::wal::{Kind, Record, Wal, Xid};
+use crate::check::Rows;
 
 /// Where the log of a fresh data directory begins.
 const FIRST: Lsn = Lsn(SEGMENT_ONE + 40);

@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
-use crate::domain::mutant::{Mutant, without};
-use crate::domain::types::{BootTime, GuardId};
+use quorate_domain::mutant::{Mutant, without};
+use quorate_types::{BootTime, GuardId};
 
 use super::server::Server;
 use super::stop::Tail;

@@ -11,7 +11,7 @@ pub use calls::Client;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use crate::domain::types::{BootTime, SystemId};
+use quorate_types::{BootTime, SystemId};
 
 use super::base::{Conn, Event, Outcome, Pace, Refused, Ticket};
 use super::directory::DataDir;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::domain::types::{Lsn, Timeline};
+use quorate_types::{Lsn, Timeline};
 
 /// A timeline that was left for the next one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::domain::types::{BootTime, Lsn, Timeline};
+use quorate_types::{BootTime, Lsn, Timeline};
 
 use super::base::{Conn, Event};
 use super::conf::{Settings, Upstream};

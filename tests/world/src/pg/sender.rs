@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use crate::domain::types::{BootTime, Lsn, Timeline};
+use quorate_types::{BootTime, Lsn, Timeline};
 
 use super::base::{Conn, Pid};
 use super::conf::Settings;

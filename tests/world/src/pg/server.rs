@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use crate::domain::types::{BootTime, Lsn, Timeline};
+use quorate_types::{BootTime, Lsn, Timeline};
 
 use super::base::{Conn, Disk, Env, Event, Outcome, Pid, Span, Stopped};
 use super::checkpoint::Checkpointer;

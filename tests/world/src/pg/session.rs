@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::domain::types::{BootTime, Lsn};
+use quorate_types::{BootTime, Lsn};
 
 use super::base::{Event, Outcome, Pid, Refused, Ticket};
 use super::conf::{Level, Settings};

@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use crate::domain::types::{BootTime, Lsn, Timeline};
+use quorate_types::{BootTime, Lsn, Timeline};
 
 use super::base::{Refused, Ticket};
 use super::checkpoint::Work;

@@ -1,6 +1,6 @@
 //! How servers end: in order, by signals, with their machine.
 
-use crate::domain::types::{BootTime, Lsn, Timeline};
+use quorate_types::{BootTime, Lsn, Timeline};
 
 use super::base::Event;
 use super::checkpoint::Work;

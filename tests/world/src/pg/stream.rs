@@ -2,7 +2,7 @@
 //!
 //! Several messages of the real protocol are one here where nothing can come between them.
 
-use crate::domain::types::{Lsn, SystemId, Timeline};
+use quorate_types::{Lsn, SystemId, Timeline};
 
 use super::history::History;
 use super::wal::Record;

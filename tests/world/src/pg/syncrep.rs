@@ -4,7 +4,7 @@
 //! confirmation, which judges by its *own* loaded settings, over priorities that every other
 //! walsender has published by *its own*.
 
-use crate::domain::types::Lsn;
+use quorate_types::Lsn;
 
 use super::base::Pid;
 use super::conf::{Level, SyncNames};

@@ -1,6 +1,6 @@
 //! Programs that work on data directories: `pg_basebackup`, `pg_rewind`, single-user mode.
 
-use crate::domain::types::{BootTime, Lsn, Timeline};
+use quorate_types::{BootTime, Lsn, Timeline};
 
 use super::base::Refused;
 use super::directory::{DataDir, Label, State};

@@ -1,6 +1,6 @@
 //! What a server shows of itself: its views and functions, in one value.
 
-use crate::domain::types::{BootTime, Lsn, Timeline};
+use quorate_types::{BootTime, Lsn, Timeline};
 
 use super::base::{Pid, Refused};
 use super::receiver::ReceiverState;

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::domain::types::{Lsn, Timeline};
+use quorate_types::{Lsn, Timeline};
 
 use super::history::History;
 

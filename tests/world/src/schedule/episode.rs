@@ -4,6 +4,8 @@
 //! (Groce and others, "Swarm testing", 2012): a run with everything at once rarely gets far enough
 //! for anything deep to happen. Imports the vocabulary, the plan and the scenes.
 
+use quorate_types::Tags;
+
 use super::fault::{Fault, Kind};
 use super::moments::deaf;
 use super::operation::{Act, Event, Operation, Trigger};
@@ -11,7 +13,6 @@ use super::plan::{ClockClass, Controller, DiskClass, Settings, Topology};
 use super::rng::Rng;
 use super::scenes::{Shape, scene};
 use super::who::{Disk, Links, Node, Processes, Traffic, Who, Wipe};
-use crate::domain::types::Tags;
 
 /// Kinds of faults that are drawn, or not, together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

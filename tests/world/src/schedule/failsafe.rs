@@ -4,14 +4,15 @@
 //! Owns these machines, what the profile insists on, and sequences of faults that take the
 //! controllers away from members, or from one of them. Imports the vocabulary of faults and the plan.
 
+use quorate_domain::state::SynchronousMode;
+use quorate_types::Tags;
+
 use super::fault::{Fault, Kind};
 use super::operation::Act;
 use super::plan::{Controller, MemberPlan, NodePlan, Settings, Topology};
 use super::rng::Rng;
 use super::scenes::{Scene, Shape, loss_of};
 use super::who::{Links, Processes, Traffic, Who};
-use crate::domain::state::SynchronousMode;
-use crate::domain::types::Tags;
 
 /// How many machines have a controller, and nothing else. They come last.
 const CONTROLLERS: usize = 3;

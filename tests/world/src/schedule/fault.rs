@@ -333,8 +333,8 @@ impl Fault {
 
 #[cfg(test)]
 mod tests {
-    use super::super::who::Who;
     use super::*;
+    use crate::schedule::who::Who;
 
     #[test]
     fn kinds_have_the_names_that_plans_have() {

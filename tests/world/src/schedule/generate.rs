@@ -3,9 +3,10 @@
 //! Owns the machines and settings of a seed, and which families of faults a profile has; `episode`
 //! draws the faults. Imports the plan.
 
-use super::degraded;
+use quorate_domain::state::{ClusterSpec, SynchronousMode};
+use quorate_types::Tags;
+
 use super::episode::{Draw, Family, START_MS, tags};
-use super::failsafe;
 use super::moments::{CONTROL, DATA, EARLY, HANDS, OPENINGS};
 use super::operation::{Act, Operation, Setting};
 use super::plan::{
@@ -14,9 +15,7 @@ use super::plan::{
 use super::rng::Rng;
 use super::scenes::{SHAPES, Scene, Shape};
 use super::who::Who;
-use super::witnesses;
-use crate::domain::state::{ClusterSpec, SynchronousMode};
-use crate::domain::types::Tags;
+use super::{degraded, failsafe, witnesses};
 
 /// What kind of plans are drawn.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

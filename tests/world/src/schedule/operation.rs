@@ -2,11 +2,11 @@
 //!
 //! Owns these words. Imports the domain's tags and modes.
 
+use quorate_domain::state::{ClusterSpec, SynchronousMode};
+use quorate_types::Tags;
 use serde::{Deserialize, Serialize};
 
 use super::who::{Node, Who};
-use crate::domain::state::{ClusterSpec, SynchronousMode};
-use crate::domain::types::Tags;
 
 /// Something that happens in a run, and that a fault can wait for. Faults between two steps of the
 /// protocol that are milliseconds apart would not be hit by the clock.

@@ -2,13 +2,13 @@
 //!
 //! Owns topology, settings and what a plan lets one expect. Imports the domain's specification.
 
+use quorate_domain::state::{ClusterSpec, SynchronousMode};
+use quorate_types::{MemberName, NodeName, Tags};
 use serde::{Deserialize, Serialize};
 
 use super::fault::{Fault, Kind};
 use super::operation::{Act, Event, Operation};
 use super::who::{Disk, Node, Traffic, Who, Wipe};
-use crate::domain::state::{ClusterSpec, SynchronousMode};
-use crate::domain::types::{MemberName, NodeName, Tags};
 
 /// Whether and how a node takes part in the control plane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -322,7 +322,7 @@ impl Plan {
         if self.topology.voters().is_empty() || self.topology.members().is_empty() {
             return Some("there must be a voter and a member".to_owned());
         }
-        if let Some(why) = crate::domain::invariants::spec_problem(&self.settings.spec) {
+        if let Some(why) = quorate_domain::invariants::spec_problem(&self.settings.spec) {
             return Some(why);
         }
         for name in &self.settings.spec.bootstrap_members {

@@ -55,8 +55,8 @@ pub fn read(text: &str) -> Result<Plan, ReadError> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Profile, generate};
     use super::*;
+    use crate::schedule::{Profile, generate};
 
     #[test]
     fn a_text_gives_its_plan_back() {

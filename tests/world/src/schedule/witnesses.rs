@@ -4,13 +4,14 @@
 //! failover has to wait for the primary. The faults stay within what the protocol detects: a revert or a recent clone is
 //! noticed only by a leader that outlives it, so the controllers have nodes of their own.
 
+use quorate_domain::state::SynchronousMode;
+use quorate_types::Tags;
+
 use super::episode::START_MS;
 use super::fault::{Fault, Kind};
 use super::plan::{Controller, MemberPlan, NodePlan, Settings, Topology};
 use super::rng::Rng;
 use super::who::{Links, Traffic, Who};
-use crate::domain::state::SynchronousMode;
-use crate::domain::types::Tags;
 
 /// Long enough for the longest plan.
 pub(super) const HORIZON_MS: u64 = 55_000;

@@ -222,7 +222,7 @@ impl fmt::Display for Act {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Profile, generate};
+    use crate::schedule::{Profile, generate};
 
     #[test]
     fn every_fault_can_be_told() {

@@ -7,8 +7,6 @@ mod conf;
 mod disk;
 mod operations;
 mod place;
-#[path = "../../../../../tests/it/support/port.rs"]
-mod port;
 mod process;
 mod session;
 mod throttle;
@@ -75,7 +73,7 @@ impl Live {
     /// Registers a server whose data directory is there.
     fn add(&mut self, name: Name) {
         let server = Server {
-            port: port::free_port(),
+            port: quorate_testkit::port::free_port(),
             conf: Conf::default(),
             postmaster: None,
             admin: None,

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::Duration;
 
-use quorate_world::domain::types::{self, Timeline};
+use quorate_types::Timeline;
 use quorate_world::pg::sender::SenderState;
 use quorate_world::pg::session::Doing;
 use quorate_world::pg::stop::Mode;
@@ -12,8 +12,9 @@ use quorate_world::pg::view::Status;
 use quorate_world::pg::wal::SEGMENT;
 use quorate_world::pg::{self, DataDir, Harness, Level, Server, SyncNames, Ticket};
 
-use crate::servers::{Commit, Control, Lsn, Name, Outcome, Play, Process, Rewound};
-use crate::servers::{Sender, Servers, Slot, Write};
+use crate::servers::{
+    Commit, Control, Lsn, Name, Outcome, Play, Process, Rewound, Sender, Servers, Slot, Write,
+};
 
 /// What a time-out is set to where nothing is to time out.
 const NEVER: Duration = Duration::from_secs(86_400);
@@ -54,7 +55,11 @@ impl Modelled {
     }
 
     /// Changes a server past the harness.
-    fn with<T>(&mut self, name: Name, act: impl FnOnce(&mut Server, types::BootTime) -> T) -> T {
+    fn with<T>(
+        &mut self,
+        name: Name,
+        act: impl FnOnce(&mut Server, quorate_types::BootTime) -> T,
+    ) -> T {
         let now = self.harness.now();
         let done = act(self.harness.server_mut(name), now);
         self.harness.settle();
@@ -222,7 +227,7 @@ impl Servers for Modelled {
     }
 
     fn senders(&mut self, name: Name) -> Vec<Sender> {
-        let position = |lsn: types::Lsn| (lsn.0 > 0).then_some(lsn.0);
+        let position = |lsn: quorate_types::Lsn| (lsn.0 > 0).then_some(lsn.0);
         let senders = self.status(name).walsenders.into_iter();
         senders
             .map(|s| Sender {
@@ -279,7 +284,11 @@ impl Servers for Modelled {
         let dir = self.harness.server_mut(name).dir_mut().expect("a directory");
         let newest = dir.wal.logs().filter(|(_, log)| log.end().is_some_and(|end| end.0 > from));
         let timeline = newest.map(|(timeline, _)| timeline).max().expect("WAL behind it");
-        dir.wal.tear(timeline, types::Lsn(from), types::Lsn(to.unwrap_or(Lsn::MAX)));
+        dir.wal.tear(
+            timeline,
+            quorate_types::Lsn(from),
+            quorate_types::Lsn(to.unwrap_or(Lsn::MAX)),
+        );
     }
 
     fn histories(&mut self, name: Name) -> BTreeSet<u32> {
@@ -287,7 +296,8 @@ impl Servers for Modelled {
     }
 
     fn place_history(&mut self, name: Name, timeline: u32, fork: Lsn) {
-        let history = pg::History::root(Timeline(1)).child(Timeline(timeline), types::Lsn(fork));
+        let history =
+            pg::History::root(Timeline(1)).child(Timeline(timeline), quorate_types::Lsn(fork));
         self.harness.write_history(name, history);
     }
 

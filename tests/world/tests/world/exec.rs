@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use openraft_rt::AsyncRuntime;
 use openraft_rt::testing::Suite;
-use quorate_world::clock::Clock;
+use quorate_host::clock::Clock;
 use quorate_world::exec::{self, JoinError, MachineClock, SimRuntime, World};
 
 mod edges;

@@ -1,7 +1,7 @@
 //! Recovery targets on an abandoned timeline whose WAL has expired.
 
-use quorate_domain::types::{Lsn, SystemId, Timeline, WallMillis};
 use quorate_postgres::history::History;
+use quorate_types::{Lsn, SystemId, Timeline, WallMillis};
 
 use crate::base::Summary;
 use crate::base::manifest::{List, Manifest};

@@ -2,10 +2,11 @@
 
 use std::ops::ControlFlow;
 
+use quorate_raft::kv::{Batch, KvEngine, Space};
+use quorate_raft::kv_mem::KvMem;
+use quorate_raft::record;
+
 use crate::input::Input;
-use crate::raft::kv::{Batch, KvEngine, Space};
-use crate::raft::kv_mem::KvMem;
-use crate::raft::record;
 
 /// What was done.
 #[derive(Debug)]

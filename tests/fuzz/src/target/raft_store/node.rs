@@ -6,21 +6,20 @@ use std::sync::Arc;
 use futures_util::stream;
 use openraft::storage::{IOFlushed, RaftLogStorage, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, Membership};
-
-use super::{CONTROL_PLANE, Rt, Started, Types};
-use crate::domain::apply::Position;
-use crate::domain::{ControlState, apply};
-use crate::generate;
-use crate::input::Input;
-use crate::raft::identity::{PeerStores, load_or_create};
-use crate::raft::kv_mem::KvMem;
-use crate::raft::log_store::LogStore;
-use crate::raft::state_machine::StateMachine;
-use crate::raft::types::{
+use quorate_domain::ControlState;
+use quorate_domain::{Position, apply};
+use quorate_raft::identity::{PeerStores, load_or_create};
+use quorate_raft::kv_mem::KvMem;
+use quorate_raft::log_store::LogStore;
+use quorate_raft::state_machine::StateMachine;
+use quorate_raft::types::{
     Entry, LeaderId, LogId, Peer, Proposal, SnapshotMeta, StoredMembership, Vote, log_id,
 };
-use crate::raft::wire::StoreId;
-use crate::states;
+use quorate_raft::wire::StoreId;
+
+use super::{CONTROL_PLANE, Rt, Started, Types};
+use crate::input::Input;
+use crate::{generate, states};
 
 pub struct Node {
     pub engine: KvMem,

@@ -5,10 +5,10 @@
 
 use std::collections::BTreeMap;
 
+use quorate_raft::Fitness;
 use quorate_world::exec::{self, Nanos};
 
 use super::{AGAIN, BEAT, Body, LEASE, Lead, PATIENCE, QUIET, State};
-use crate::consensus::Fitness;
 
 impl State {
     /// Leaders are heard, and whoever hears none for long asks for votes.
@@ -53,7 +53,7 @@ impl State {
 
     /// Asks for votes; with `called` those, too, who still hear the leader that called for it.
     /// Returns whether a majority gave theirs.
-    pub(in crate::raft) fn stand(&mut self, id: u64, called: bool) -> bool {
+    pub(crate) fn stand(&mut self, id: u64, called: bool) -> bool {
         let now = exec::now();
         let Some(candidate) = self.controllers.get(&id).filter(|c| c.is_awake()) else {
             return false;

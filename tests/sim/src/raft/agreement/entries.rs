@@ -5,23 +5,18 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError};
 
+use quorate_domain::Reply;
+use quorate_domain::apply::Position;
+use quorate_raft::kv::{Batch, Error, KvEngine as _};
+use quorate_raft::{Applied, FatalReason};
 use quorate_world::exec;
 use tokio::sync::oneshot;
 
 use super::{Body, Controller, Entry, State, note_members};
-use crate::consensus::kv::{Batch, Error, KvEngine as _};
-use crate::consensus::{Applied, FatalReason};
-use crate::domain::Reply;
-use crate::domain::apply::Position;
 
 impl State {
     /// Appends an entry to the log of a leader. `answer` is told what came of it.
-    pub(in crate::raft) fn append(
-        &mut self,
-        id: u64,
-        body: Body,
-        answer: Option<oneshot::Sender<Reply>>,
-    ) {
+    pub(crate) fn append(&mut self, id: u64, body: Body, answer: Option<oneshot::Sender<Reply>>) {
         let entry = self.entries.len();
         let leader = self.controllers.get_mut(&id).filter(|c| c.lead().is_some());
         let Some(controller) = leader else { return };

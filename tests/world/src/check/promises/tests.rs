@@ -1,8 +1,8 @@
 //! Every rule about rows has a history that breaks it alone, and one beside it that does not.
 
-use super::promises::{Asked, Guard, Outcome, Promises, Read, Session};
-use super::rows::Value;
-use super::violation::{Micros, Rule};
+use super::{Asked, Guard, Outcome, Promises, Read, Session};
+use crate::check::rows::Value;
+use crate::check::violation::{Micros, Rule};
 use crate::schedule::Node;
 
 struct Play {

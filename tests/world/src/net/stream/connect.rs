@@ -5,9 +5,9 @@ use std::time::Duration;
 use openraft_rt::AsyncRuntime;
 use tokio::sync::mpsc;
 
-use super::super::{Port, RETRY, Way, net};
 use super::Connection;
 use crate::exec::{self, MachineId, ScopeId, SimRuntime};
+use crate::net::{Port, RETRY, Way, net};
 
 /// No connection was made.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -31,7 +31,7 @@ pub struct Incoming {
 
 /// Who takes connections at a port.
 #[derive(Clone)]
-pub(in super::super) struct Listener {
+pub(crate) struct Listener {
     scope: ScopeId,
     queue: mpsc::UnboundedSender<Incoming>,
 }

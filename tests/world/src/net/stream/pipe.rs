@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::super::{RETRY, net};
 use super::{Side, StreamEnd, give_up_at, send_reset, wake};
 use crate::exec::{self, Nanos, nanos};
+use crate::net::{RETRY, net};
 
 /// The longest time between two tries.
 const RETRY_MAX: Nanos = 5_000_000_000;

@@ -1,6 +1,6 @@
 //! What is done to the servers of a harness, and asked of them.
 
-use crate::domain::types::{Lsn, Timeline};
+use quorate_types::{Lsn, Timeline};
 
 use super::Harness;
 use crate::pg::base::{Disk, Outcome, Pid, Refused, Stopped, Ticket};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_world::domain::types::{BootTime, GuardId, SystemId};
+use quorate_types::{BootTime, GuardId, SystemId};
 use quorate_world::pg::guard::{Host, Refusal};
 use quorate_world::pg::{
     DataDir, Disk, Harness, Mode, Outcome, Pace, Refused, Server, Span, State, Stopped, Tail,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_world::domain::types::{Lsn, Timeline};
+use quorate_types::{Lsn, Timeline};
 use quorate_world::pg::{Harness, History, Outcome};
 
 use super::fleet;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_world::domain::types::Timeline;
+use quorate_types::Timeline;
 use quorate_world::pg::{Harness, Mode, Outcome, Rewound};
 
 use super::fleet;

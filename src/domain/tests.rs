@@ -1,0 +1,16 @@
+//! Unit tests that span several modules.
+
+pub(crate) mod candidate_property;
+pub(crate) mod early;
+pub(crate) mod failsafe_peers;
+pub(crate) mod failsafe_walk;
+pub(crate) mod jobs;
+pub(crate) mod lease;
+pub(crate) mod loss;
+pub(crate) mod partition;
+pub(crate) mod plan_modes;
+pub(crate) mod space;
+pub(crate) mod spec;
+pub(crate) mod sync_property;
+pub(crate) mod version;
+pub(crate) mod witnesses;

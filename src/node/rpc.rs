@@ -1,0 +1,5 @@
+//! gRPC transports between nodes: Raft messages, and the requests of agents to the Raft leader.
+
+pub mod agent_client;
+pub mod agent_server;
+pub mod raft;

@@ -1,0 +1,11 @@
+//! Durable storage of a controller: the RocksDB store under Raft, and offline recovery of its contents.
+
+pub mod disk;
+pub mod kv_rocks;
+pub mod rescue;
+pub mod wal_check;
+
+pub use disk::{Disk, StoreSpace};
+
+#[cfg(test)]
+mod tests;
